@@ -145,6 +145,11 @@ impl Behind {
         writes
     }
 
+    /// Whether something is still to be written to this block.
+    pub(crate) fn has_block(&self, blkno: BlockNo) -> bool {
+        self.is_before(self.turn(), &[Extent::new(blkno, 1)])
+    }
+
     /// Waits until this block can be transferred.
     pub(crate) fn settle_block(&self, blkno: BlockNo) {
         if self.is_there() {

@@ -8,6 +8,9 @@
 //!                                                             sleep: bell, sockets, deadline
 //! ```
 //!
+//! A thread of the device that has made a transfer takes the turn that follows in the pump thread's
+//! stead, and then makes the transfer which that has led to.
+//!
 //! # Invariants
 //!
 //! * The node is touched only under its lock. Whoever holds it does a bounded amount of work, and
@@ -19,7 +22,8 @@
 //! * Nothing is left lying. The pump thread promises, under the lock, when its next turn begins at
 //!   the latest. Who has had the node work rings the bell if it wants a turn before that, and
 //!   lowers the promise, which the bell keeps; who has only called into it rings always.
-//!   Completions ring, and the system tells of sockets.
+//!   A completion is followed by a turn or a ring, and the system tells of sockets.
+//! * The owner is in one turn at a time, and has delivered before it collects again.
 //!
 //! # Order of locks
 //!
@@ -145,6 +149,7 @@ impl<N: Node<'static>> Handle<N> {
         let now = driven.pump.clock_mut().now();
         let result = act(driven.pump.node_mut(), now);
         let wanted = TurnsBy::from(driven.pump.follow_up(STEPS, see));
+        driven.pump.device_mut().start();
         let rings = wanted < driven.turns_by;
         driven.turns_by = driven.turns_by.min(wanted);
         drop(driven);
@@ -173,17 +178,13 @@ impl<N: Node<'static> + Send + 'static> Runner<N> {
     /// # Errors
     ///
     /// If there is no thread to be had.
-    pub fn start(
-        pump: HostedPump<N>,
-        bell: Bell,
-        mut owner: impl Owner<N>,
-    ) -> io::Result<Runner<N>> {
+    pub fn start(pump: HostedPump<N>, bell: Bell, owner: impl Owner<N>) -> io::Result<Runner<N>> {
         let driven = Mutex::new(Driven { pump, turns_by: TurnsBy::Now });
         let shared = Arc::new(Shared { queue: Mutex::new(()), driven, bell });
         let handle = Handle(Arc::clone(&shared));
         let thread = std::thread::Builder::new()
             .name("node".to_owned())
-            .spawn(move || drive(&shared, &mut owner))?;
+            .spawn(move || drive(&shared, owner))?;
         Ok(Runner { handle, thread })
     }
 
@@ -206,30 +207,101 @@ impl<N: Node<'static> + Send + 'static> Runner<N> {
     }
 }
 
-fn drive<N: Node<'static>>(shared: &Shared<N>, owner: &mut impl Owner<N>) -> io::Result<()> {
-    let sockets = shared.lock().pump.network_mut().readiness();
-    loop {
-        let mut driven = shared.lock();
-        let pump = &mut driven.pump;
-        pump.network_mut().refresh()?;
+/// What it takes to have a turn.
+struct Turns<N, O> {
+    shared: Arc<Shared<N>>,
+    owner: O,
+    /// The owner has said so.
+    ended: bool,
+}
+
+impl<N: Node<'static>, O: Owner<N>> Turns<N, O> {
+    /// Turns the pump, and says when it must be turned again.
+    fn turn(owner: &mut O, pump: &mut HostedPump<N>) -> Option<TurnsBy> {
         let wake = TurnsBy::from(pump.turn());
         let now = pump.clock_mut().now();
-        let turns_by = match owner.collect(now, pump.node_mut()) {
-            Next::End => return Ok(()),
-            Next::Again => TurnsBy::Now,
-            Next::Sleep => wake,
-            Next::SleepUntil(until) => wake.min(TurnsBy::At(until)),
-        };
+        match owner.collect(now, pump.node_mut()) {
+            Next::End => None,
+            Next::Again => Some(TurnsBy::Now),
+            Next::Sleep => Some(wake),
+            Next::SleepUntil(until) => Some(wake.min(TurnsBy::At(until))),
+        }
+    }
+
+    /// A turn of the pump thread; when its next one is, if there is one.
+    fn take(&mut self) -> io::Result<Option<TurnsBy>> {
+        if self.ended {
+            return Ok(None);
+        }
+        let mut driven = self.shared.lock();
+        driven.pump.network_mut().refresh()?;
+        let turns_by = Self::turn(&mut self.owner, &mut driven.pump);
+        self.ended = turns_by.is_none();
+        let Some(turns_by) = turns_by else { return Ok(None) };
+        driven.pump.device_mut().start_and_await();
         driven.turns_by = turns_by;
         drop(driven);
-        owner.deliver();
-        let until = match turns_by {
-            TurnsBy::Now => continue,
-            TurnsBy::At(at) => Some(at),
-            TurnsBy::Never => None,
-        };
-        wait(&shared.bell, &[sockets.as_fd()], BootClock.now(), until)?;
+        self.owner.deliver();
+        Ok(Some(turns_by))
     }
+
+    /// A few turns of another thread; whether the pump thread may sleep on.
+    fn stand_in(&mut self) -> bool {
+        for _ in 0..STAND_IN_TURNS {
+            if self.ended {
+                break;
+            }
+            let mut driven = self.shared.lock();
+            let wanted = Self::turn(&mut self.owner, &mut driven.pump);
+            self.ended = wanted.is_none();
+            let Some(wanted) = wanted else { break };
+            driven.pump.device_mut().start();
+            let is_in_time = driven.turns_by <= wanted;
+            drop(driven);
+            self.owner.deliver();
+            if wanted != TurnsBy::Now {
+                return is_in_time;
+            }
+        }
+        false
+    }
+}
+
+/// Turns that a thread of the device takes in a row: the node hears in a second one that its bytes
+/// were sent.
+const STAND_IN_TURNS: u32 = 2;
+
+fn drive<N: Node<'static> + Send + 'static>(
+    shared: &Arc<Shared<N>>,
+    owner: impl Owner<N>,
+) -> io::Result<()> {
+    let turns = Turns { shared: Arc::clone(shared), owner, ended: false };
+    let turns = Arc::new(Mutex::new(Some(turns)));
+    let (lent, bell) = (Arc::clone(&turns), shared.bell.clone());
+    let mut driven = shared.lock();
+    driven.pump.device_mut().follow_with(move || {
+        if !lent.try_lock().is_ok_and(|mut turns| turns.as_mut().is_some_and(Turns::stand_in)) {
+            bell.ring();
+        }
+    });
+    let sockets = driven.pump.network_mut().readiness();
+    let ring = driven.pump.device_mut().readiness();
+    drop(driven);
+    let sources: Vec<_> = ring.iter().chain([&sockets]).map(AsFd::as_fd).collect();
+    let turns = || turns.lock().unwrap_or_else(PoisonError::into_inner);
+    let run = || loop {
+        let until = match turns().as_mut().map_or(Ok(None), Turns::take)? {
+            None => return Ok(()),
+            Some(TurnsBy::Now) => continue,
+            Some(TurnsBy::At(at)) => Some(at),
+            Some(TurnsBy::Never) => None,
+        };
+        wait(&shared.bell, &sources, BootClock.now(), until)?;
+    };
+    let result = run();
+    // The owner ends here, and the device's threads keep nothing of the node.
+    *turns() = None;
+    result
 }
 
 #[cfg(test)]

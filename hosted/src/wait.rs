@@ -1,5 +1,5 @@
-//! The one place where the thread that drives a node sleeps: until a socket is ready, another
-//! thread rings, or a deadline comes.
+//! The one place where the thread that drives a node sleeps: until a socket is ready, a read has
+//! ended, another thread rings, or a deadline comes.
 //!
 //! # Invariants
 //!

@@ -97,6 +97,7 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/arena.rs",
     "core/src/crc32c.rs",
     "core/src/crc32c/",
+    "hosted/src/disk/ring.rs",
     "unikernel/",
     "tests/src/region.rs",
 ];

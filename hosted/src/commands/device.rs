@@ -25,6 +25,7 @@ use rustix::fs::ioctl_blksszget;
 use rustix::process::geteuid;
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
@@ -204,6 +205,7 @@ pub(crate) fn drive<N: Node<'static>>(
     let failed = |error: io::Error| system(path, "use", &error);
     let bell = Bell::new().map_err(failed)?;
     let mut device = FileDevice::open(path, access, bell.clone()).map_err(failed)?;
+    let ring = device.readiness();
     let mut held: Option<BlockRequest<'static>> = None;
     let mut in_flight = 0u32;
     loop {
@@ -219,6 +221,7 @@ pub(crate) fn drive<N: Node<'static>>(
                 }
             }
         }
+        device.start_and_await();
         while let Some(completion) = device.poll() {
             (in_flight, worked) = (in_flight - 1, true);
             node.handle(now, Event::Completed(completion));
@@ -230,7 +233,7 @@ pub(crate) fn drive<N: Node<'static>>(
             return Ok(());
         }
         let far = Instant(now.0 + 60_000_000_000);
-        wait(&bell, &[], now, Some(far)).map_err(failed)?;
+        wait(&bell, ring.as_ref().map(AsFd::as_fd).as_slice(), now, Some(far)).map_err(failed)?;
     }
 }
 

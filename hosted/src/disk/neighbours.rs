@@ -1,0 +1,49 @@
+//! Which requests go in one transfer.
+//!
+//! What this module deliberately doesn't know: who makes it.
+
+use outrider_hal::{BlockOp, BlockRequest};
+use std::collections::VecDeque;
+
+/// Blocks in one transfer.
+pub(super) const TOGETHER: usize = 64;
+
+pub(super) type Requests = VecDeque<BlockRequest<'static>>;
+
+/// The oldest request and, if they may be joined, those of the blocks around it, in their order on
+/// the device.
+pub(super) fn take_neighbours(waiting: &mut Requests, joined: bool) -> Option<Requests> {
+    let mut taken = Requests::from([waiting.pop_front()?]);
+    while joined && taken.len() < TOGETHER {
+        let next = |end: &BlockRequest<'_>, by: i64| {
+            let (writes, at) = place(&end.op)?;
+            let wanted = Some((writes, at.checked_add_signed(by)?));
+            waiting.iter().position(|request| place(&request.op) == wanted)
+        };
+        if let Some(at) = next(&taken[taken.len() - 1], 1) {
+            taken.extend(waiting.remove(at));
+        } else if let Some(at) = next(&taken[0], -1) {
+            waiting.remove(at).into_iter().for_each(|request| taken.push_front(request));
+        } else {
+            break;
+        }
+    }
+    Some(taken)
+}
+
+/// Whether it writes, and which block it moves; nothing for a flush.
+pub(super) fn place(op: &BlockOp<'_>) -> Option<(bool, u64)> {
+    match op {
+        BlockOp::Read(blkno, _) => Some((false, blkno.0)),
+        BlockOp::Write(blkno, _) => Some((true, blkno.0)),
+        BlockOp::Flush => None,
+    }
+}
+
+/// Their memory.
+pub(super) fn blocks(requests: &mut Requests) -> impl Iterator<Item = &mut [u8]> {
+    requests.iter_mut().filter_map(|request| match &mut request.op {
+        BlockOp::Read(_, block) | BlockOp::Write(_, block) => Some(&mut block.0[..]),
+        BlockOp::Flush => None,
+    })
+}
