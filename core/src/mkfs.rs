@@ -25,7 +25,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::block::{Limits, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
-use crate::format::item::{FileKind, Inode, InodeRecord, Time};
+use crate::format::item::{FileKind, Inode, InodeRecord, Protection, Time};
 use crate::format::key::{FIRST_POS, Key, KeyBytes};
 use crate::format::layout::{FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::marker;
@@ -252,6 +252,8 @@ impl<'m> Mkfs<'m> {
             permissions: 0o755,
             truncating: false,
             preallocated: false,
+            protection: Protection::NONE,
+            unwritten_blocks: 0,
             size: 0,
             meta_seq: SEQ,
             data_seq: Seq(0),

@@ -54,6 +54,7 @@
 //! | `default_permissions` | the kernel checks who may do what, before it asks for a name: an error to that question has it unmount what is mounted there |
 //! | POSIX_ACL, if the volume has access control lists | the kernel checks who may do what by them, too. It forgets them with the attributes |
 //! | POSIX_LOCKS, FLOCK_LOCKS, unless told otherwise | what a program locks is locked on all hosts |
+//! | ALLOW_IDMAP, if asked for | others can mount it again with other owners. The kernel then says who asks only when something is made |
 //! | not WRITEBACK_CACHE | it trusts the size and times it has |
 //!
 //! # mmap
@@ -85,8 +86,10 @@ use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
 
+mod abandoned;
 mod buffer;
 mod caller;
+mod chattr;
 mod decode;
 mod device;
 mod encode;
@@ -94,11 +97,12 @@ mod mounting;
 mod notify;
 mod wire;
 
+pub use abandoned::wind_up;
 pub use buffer::Buffer;
 pub use caller::{Ids, Reach, have_heard, is_ending, is_member, is_truncating, reach};
 pub use device::{Delivery, Mount, Replies};
 pub use encode::believed;
-pub use mounting::{Options, mount_point};
+pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 
 /// Who executes requests.

@@ -63,5 +63,5 @@ pub use options::{MountOptions, NoServer, OptionError, metrics_address};
 pub use queries::{STAT_XATTR, feed_name, path_xattr, walk_xattr};
 pub use report::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, Facts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
-    SNAPSHOT_XATTR, STATFS_XATTR,
+    READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR,
 };

@@ -41,6 +41,8 @@
 //! * When a mount has ended that had a name among the clients and has not left, whatever has ended
 //!   it, [`watch`] gives that name: nothing of it is under way any more, which is proof for the
 //!   leader.
+//! * It holds a mount's connection to the kernel too, where the system lets it, and
+//!   [winds that up](crate::fuse::wind_up) when the mount has ended.
 //!
 //! # What it doesn't give
 //!
@@ -63,13 +65,15 @@ use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, getppid, pidfd_open, pidfd_send_signal};
+use rustix::process::{
+    Pid, PidfdFlags, PidfdGetfdFlags, Signal, getppid, pidfd_getfd, pidfd_open, pidfd_send_signal,
+};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -142,6 +146,7 @@ enum Message {
     Stands(Report),
     Named(Name),
     Left,
+    Mounted(RawFd),
 }
 
 /// Bytes of a message in the pipe: small enough to be written whole or not at all.
@@ -155,6 +160,7 @@ impl Message {
             Message::Stands(Report::Suspended(since)) => (2, since.0, [0; 16]),
             Message::Named(Name { client, nonce }) => (3, client.0, nonce),
             Message::Left => (4, 0, [0; 16]),
+            Message::Mounted(fd) => (5, fd as u64, [0; 16]),
         };
         let mut bytes = [0; MESSAGE_BYTES];
         bytes[..8].copy_from_slice(&kind.to_le_bytes());
@@ -177,6 +183,7 @@ impl Message {
                 Some(Message::Named(Name { client, nonce }))
             }
             4 => Some(Message::Left),
+            5 => number.try_into().ok().map(Message::Mounted),
             _ => None,
         }
     }
@@ -209,6 +216,7 @@ pub struct Witness {
     child: Child,
     last: Report,
     named: bool,
+    shared: bool,
 }
 
 impl Witness {
@@ -242,7 +250,7 @@ impl Witness {
             .spawn()?;
         let pipe = child.stdin.take().expect("it was asked for");
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
-        Ok(Witness { pipe, child, last: Report::Quiet, named: false })
+        Ok(Witness { pipe, child, last: Report::Quiet, named: false, shared: false })
     }
 
     /// Tells how the node stands, if that has changed. Doesn't wait.
@@ -268,6 +276,20 @@ impl Witness {
         if !self.named {
             self.say(Message::Named(name))?;
             self.named = true;
+        }
+        Ok(())
+    }
+
+    /// Tells which descriptor is the mount's connection to the kernel, if that was not told yet.
+    /// Doesn't wait.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`report`](Self::report).
+    pub fn share(&mut self, connection: RawFd) -> io::Result<()> {
+        if !self.shared {
+            self.say(Message::Mounted(connection))?;
+            self.shared = true;
         }
         Ok(())
     }
@@ -310,6 +332,8 @@ struct Watch {
     /// When the last report must be followed by another.
     due: Option<Instant>,
     name: Option<Name>,
+    /// A mount's connection to the kernel.
+    kernel: Option<OwnedFd>,
     /// The node holds the other end of the pipe.
     connected: bool,
     killed: bool,
@@ -335,11 +359,13 @@ pub fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Re
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
     rustix::fs::fcntl_setfl(&reports, OFlags::NONBLOCK)?;
     let (last, due, name) = (Report::Quiet, None, None);
-    let mut watch = Watch { node, timer, grace, last, due, name, connected: true, killed: false };
+    let mut watch =
+        Watch { node, timer, grace, last, due, name, kernel: None, connected: true, killed: false };
     while watch.wait(&reports)? {
         watch.read(&mut reports)?;
         watch.judge(pid)?;
     }
+    watch.kernel.take().into_iter().for_each(crate::fuse::wind_up);
     if watch.killed {
         warn(&format!("process {pid} has ended, and with it all that it did"));
     }
@@ -388,6 +414,10 @@ impl Watch {
                             }
                             Message::Named(name) => self.name = Some(name),
                             Message::Left => self.name = None,
+                            Message::Mounted(fd) => {
+                                self.kernel =
+                                    pidfd_getfd(&self.node, fd, PidfdGetfdFlags::empty()).ok();
+                            }
                         }
                     }
                 }
@@ -451,6 +481,7 @@ mod tests {
             Message::Stands(Report::Suspended(Instant(1))),
             Message::Named(Name { client: ClientId(3), nonce: *b"drawn at random!" }),
             Message::Left,
+            Message::Mounted(9),
         ] {
             assert_eq!(Message::from_bytes(&message.to_bytes()), Some(message));
         }

@@ -409,12 +409,12 @@ class Inode:
         demand(len(value) == 144, f"inode {ino}: size")
         (version, zero, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
          self.offline, self.next_pos, self.next_xattr, self.nlink, self.uid, self.gid, self.mode,
-         self.rdev, zero_2) = struct.unpack_from("<HHI8QIIIIII", value)
+         self.rdev, self.unwritten) = struct.unpack_from("<HHI8QIIIIII", value)
         times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
         self.atime, self.ctime, self.mtime, self.crtime = times
-        demand(version == 1 and zero == zero_2 == 0, f"inode {ino}: version or reserved bytes")
+        demand(version == 1 and zero == 0, f"inode {ino}: version or reserved bytes")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags & ~3 == 0, f"inode {ino}: flags")
+        demand(self.flags & ~15 == 0, f"inode {ino}: flags")
         demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
         demand(self.rdev == 0 or self.kind in (1, 3), f"inode {ino}: rdev")
@@ -520,6 +520,8 @@ class Files:
             if start:
                 self.volume.claim(start, count, f"inode {inode.ino}")
         demand((online, offline) == (inode.online, inode.offline), f"inode {inode.ino}: blocks")
+        unwritten = sum(count for _, _, count, flags in inode.extents if flags == UNWRITTEN)
+        demand(inode.unwritten <= unwritten or not inode.nlink, f"inode {inode.ino}: unwritten")
 
     def verify_xattrs(self, inode):
         inode.values = {}

@@ -19,7 +19,7 @@ use outrider_core::client::op::{
     VALUE_BYTES_MAX, Whence, WriteAt, XattrMode, XattrNameBuf,
 };
 use outrider_core::format::Ino;
-use outrider_core::format::item::{FILE_BYTES_MAX, FileKind, LINKS_MAX, Time};
+use outrider_core::format::item::{FILE_BYTES_MAX, FileKind, LINKS_MAX, Protection, Time};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -401,6 +401,7 @@ impl Model {
             rdev,
             size,
             sectors: 0,
+            protection: Protection::NONE,
             atime: now,
             mtime: now,
             ctime: now,
@@ -532,7 +533,7 @@ impl Model {
                 let attr = self.entry(ino)?;
                 Ok(Reply::Created(attr, self.add_handle(ino)).into())
             }
-            Op::Tmpfile { dir, mode, how: _ } => {
+            Op::Tmpfile { dir, mode } => {
                 let body = Body::File(Content::default());
                 let at = (*dir, None);
                 let ino = self.make_node(user, now, at, FileKind::Regular, *mode, 0, body)?;
@@ -653,16 +654,13 @@ impl Model {
         (to_dir, to_name): (Ino, &NameBuf),
         mode: RenameMode,
     ) -> Result<Done> {
+        if let RenameMode::Whiteout { .. } = mode {
+            return Err(OpError::Invalid);
+        }
         let found = self.find(user, dir, name)?;
         let replaced = self.find(user, to_dir, to_name)?;
         let ino = found.ok_or(OpError::NotFound)?;
-        match (mode, replaced) {
-            (RenameMode::NoReplace, Some(_)) => return Err(OpError::Exists),
-            (RenameMode::Exchange, None) => return Err(OpError::NotFound),
-            (RenameMode::Replace, _)
-            | (RenameMode::NoReplace, None)
-            | (RenameMode::Exchange, Some(_)) => {}
-        }
+        mode.check(replaced.is_some())?;
         if dir != to_dir && self.is_within(to_dir, ino)? {
             return Err(OpError::Invalid);
         }
@@ -850,8 +848,8 @@ impl Model {
         }
         let mask = match how.access {
             OpenAccess::Read => READ,
-            OpenAccess::Write => WRITE,
-            OpenAccess::ReadWrite => READ | WRITE,
+            OpenAccess::Write | OpenAccess::Append => WRITE,
+            OpenAccess::ReadWrite | OpenAccess::ReadAppend => READ | WRITE,
             OpenAccess::Execute => SEARCH,
         };
         node.may(user, if how.truncate { mask | WRITE } else { mask })?;

@@ -19,7 +19,7 @@ use outrider_core::client::op::{
     Caller, Direction, Lent, Op, OpError, Place, Reply, Request, Statfs, Stretch, Transfer,
 };
 use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FileKind, Inode, Time};
+use outrider_core::format::item::{FileKind, Inode, Protection, Time};
 use outrider_core::format::key::{self, NameSecret};
 use outrider_core::format::{BlockNo, ClientId, CommitNo, Ino, Seq, Term};
 use outrider_core::lock::client::{self, Action, Class, LockClient, OpId};
@@ -799,6 +799,8 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         permissions: 0o777,
         truncating: false,
         preallocated: false,
+        protection: Protection::NONE,
+        unwritten_blocks: 0,
         size: 0,
         meta_seq: Seq(0),
         data_seq: Seq(0),

@@ -4,6 +4,7 @@
 //! Needs user 0 and /dev/fuse, and says so where they are lacking.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::process::{is_linux_at_least, program};
 use crate::volume::Volume;
 use rustix::fs::{XattrFlags, setxattr};
 use std::fs;
@@ -48,10 +49,10 @@ fn work(script: &str, at: &Path, numbers: &[u32]) -> Vec<String> {
 }
 
 /// Does the same in a mount and beside it.
-fn same_as_beside(look: impl FnOnce(&Path, &Path)) {
+fn same_as_beside(options: &str, look: impl FnOnce(&Path, &Path)) {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
-    let (mount, at) = volume.mount("at");
+    let (mount, at) = volume.mount_with("at", options);
     let peer = volume.at("peer");
     for above in [at.parent().unwrap(), &peer] {
         fs::set_permissions(above, fs::Permissions::from_mode(0o755)).unwrap();
@@ -64,7 +65,7 @@ fn same_as_beside(look: impl FnOnce(&Path, &Path)) {
 
 #[test]
 fn root_of_a_user_namespace_owns_the_files_of_its_users() {
-    same_as_beside(|peer, at| {
+    same_as_beside("rw", |peer, at| {
         let work = |at: &Path| work("namespaces.py", &at.join("work"), &[]);
         let (expected, found) = (work(peer), work(at));
         assert_eq!(found, expected);
@@ -73,8 +74,26 @@ fn root_of_a_user_namespace_owns_the_files_of_its_users() {
 }
 
 #[test]
+fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
+    if !is_linux_at_least([6, 12]) {
+        return println!("skipped: needs Linux 6.12");
+    }
+    same_as_beside("idmap", |peer, at| {
+        let mapped = |at: &Path| work("namespaces.py", &at.join("mapped"), &[1]);
+        let (expected, found) = (mapped(peer), mapped(at));
+        assert_eq!(found, expected);
+        assert!(found.contains(&"dir 5 6 0o40700".to_owned()), "{found:?}");
+        // Who uses it without a map may do what he may at any mount.
+        let plain = |at: &Path| work("acls.py", &at.join("plain"), &[0, 200]);
+        assert_eq!(plain(at), plain(peer));
+        let asked = Command::new(program()).arg("counters").arg(at).output().unwrap();
+        assert!(asked.status.success(), "{asked:?}");
+    });
+}
+
+#[test]
 fn lists_mean_what_they_mean_on_this_hosts_own_file_system() {
-    same_as_beside(|peer, at| {
+    same_as_beside("rw", |peer, at| {
         fs::write(peer.join("probe"), "").unwrap();
         let probed =
             setxattr(peer.join("probe"), ACCESS, &shared_with_1234(4), XattrFlags::empty());

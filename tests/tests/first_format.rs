@@ -9,10 +9,12 @@
 
 use crate::acls::{ACCESS, shared_with_1234};
 use crate::process::{program, unused_port};
+use crate::protection::chattr;
 use crate::volume::Volume;
-use rustix::fs::{XattrFlags, getxattr, setxattr};
+use rustix::fs::{FallocateFlags, IFlags, XattrFlags, fallocate, getxattr, setxattr};
 use rustix::io::Errno;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -120,6 +122,11 @@ fn a_volume_of_before_has_lists_once_it_is_told_to() {
         assert_eq!(set, expected.map_err(|_| Errno::TOOBIG));
         let found = getxattr(at.join("new"), "user.long", &mut read);
         assert_eq!(found.is_ok() && read == long, expected.is_ok());
+        let file = fs::File::create(at.join("new")).unwrap();
+        fallocate(&file, FallocateFlags::empty(), 0, 4096).unwrap();
+        assert_eq!(file.metadata().unwrap().blocks() > 0, expected.is_ok());
+        drop(file);
+        assert_eq!(chattr(&at.join("new"), IFlags::IMMUTABLE), expected);
         mount.stop();
         server.stop();
         volume.check();

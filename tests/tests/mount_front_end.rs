@@ -205,7 +205,7 @@ impl Core for Cores {
     }
 
     fn facts(&self) -> Facts {
-        Facts { fsid: 0xfeed, client: None, stable: Seq(7), root: CommitNo(0) }
+        Facts { read_only: false, fsid: 0xfeed, client: None, stable: Seq(7), root: CommitNo(0) }
     }
 
     fn locks(&self) -> Vec<View> {

@@ -224,7 +224,7 @@ impl<'m> Play<'m> {
             }
             10..=12 => Op::Mkdir { dir: self.dir(mount), name: self.name(), mode: self.mode() },
             13 if self.rng.chance(Chance::EVEN) => {
-                Op::Tmpfile { dir: self.dir(mount), mode: self.mode(), how: self.how(false) }
+                Op::Tmpfile { dir: self.dir(mount), mode: self.mode() }
             }
             13..=15 => {
                 let (dir, name, mode) = (self.dir(mount), self.name(), self.mode());

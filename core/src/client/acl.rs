@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * A [`List`] is one that Linux takes: an entry for the owner, the owning group and others each,
+//! * A [`Acl`] is one that Linux takes: an entry for the owner, the owning group and others each,
 //!   in their order, and a mask if anybody is named.
 //! * An inode's permissions and its list agree. The group's bits are the mask, where there is one.
 //!
@@ -60,7 +60,7 @@ impl AclKind {
 
 /// Why bytes are no list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoList {
+pub enum NoAcl {
     /// They mean nothing.
     Malformed,
     /// There are more entries than a list may have.
@@ -69,8 +69,8 @@ pub enum NoList {
 
 /// A list, as the bytes of an extended attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct List {
-    bytes: [u8; List::BYTES_MAX],
+pub struct Acl {
+    bytes: [u8; Acl::BYTES_MAX],
     len: usize,
 }
 
@@ -85,31 +85,31 @@ fn follows(before: u16, next: u16) -> bool {
     next > before || next == before && matches!(next, USER | NAMED_GROUP)
 }
 
-impl List {
+impl Acl {
     /// Bytes of the longest.
     pub const BYTES_MAX: usize = VERSION.len() + ENTRIES_MAX * ENTRY_BYTES;
 
     /// The list that these bytes are.
-    pub fn parse(bytes: &[u8]) -> Result<List, NoList> {
-        let entries = bytes.strip_prefix(&VERSION).ok_or(NoList::Malformed)?;
+    pub fn parse(bytes: &[u8]) -> Result<Acl, NoAcl> {
+        let entries = bytes.strip_prefix(&VERSION).ok_or(NoAcl::Malformed)?;
         if entries.len() % ENTRY_BYTES != 0 {
-            return Err(NoList::Malformed);
+            return Err(NoAcl::Malformed);
         }
-        if bytes.len() > List::BYTES_MAX {
-            return Err(NoList::TooLong);
+        if bytes.len() > Acl::BYTES_MAX {
+            return Err(NoAcl::TooLong);
         }
         let (mut seen, mut last) = (0, 0);
         for (who, may) in entries.chunks_exact(ENTRY_BYTES).map(entry) {
             if !who.is_power_of_two() || who > OTHERS || !follows(last, who) || may > 7 {
-                return Err(NoList::Malformed);
+                return Err(NoAcl::Malformed);
             }
             (seen, last) = (seen | who, who);
         }
         let always = OWNER | GROUP | OTHERS;
         if seen & always != always || seen & (USER | NAMED_GROUP) != 0 && seen & MASK == 0 {
-            return Err(NoList::Malformed);
+            return Err(NoAcl::Malformed);
         }
-        let mut list = List { bytes: [0; List::BYTES_MAX], len: bytes.len() };
+        let mut list = Acl { bytes: [0; Acl::BYTES_MAX], len: bytes.len() };
         list.bytes[..bytes.len()].copy_from_slice(bytes);
         Ok(list)
     }
@@ -185,9 +185,7 @@ fn shift(who: u16, mask: bool) -> Option<u32> {
 mod tests {
     extern crate std;
 
-    use super::{
-        ENTRIES_MAX, GROUP, List, MASK, NAMED_GROUP, NoList, OTHERS, OWNER, USER, VERSION,
-    };
+    use super::{Acl, ENTRIES_MAX, GROUP, MASK, NAMED_GROUP, NoAcl, OTHERS, OWNER, USER, VERSION};
     use std::vec::Vec;
 
     fn bytes(entries: &[(u16, u16)]) -> Vec<u8> {
@@ -199,8 +197,8 @@ mod tests {
         VERSION.into_iter().chain(entries.iter().flat_map(entry)).collect()
     }
 
-    fn list(entries: &[(u16, u16)]) -> List {
-        List::parse(&bytes(entries)).unwrap()
+    fn list(entries: &[(u16, u16)]) -> Acl {
+        Acl::parse(&bytes(entries)).unwrap()
     }
 
     const NAMED: [(u16, u16); 6] =
@@ -209,7 +207,7 @@ mod tests {
     #[test]
     fn only_what_linux_takes_is_a_list() {
         let malformed = |entries: &[(u16, u16)]| {
-            assert_eq!(List::parse(&bytes(entries)), Err(NoList::Malformed), "{entries:?}");
+            assert_eq!(Acl::parse(&bytes(entries)), Err(NoAcl::Malformed), "{entries:?}");
         };
         malformed(&[]);
         malformed(&[(OWNER, 7), (GROUP, 5)]);
@@ -220,18 +218,18 @@ mod tests {
         malformed(&[(OWNER, 7), (GROUP, 5), (OTHERS, 1), (0x40, 1)]);
         malformed(&[(OWNER, 7), (3, 1), (GROUP, 5), (OTHERS, 1)]);
         let whole = bytes(&NAMED);
-        assert_eq!(List::parse(&whole[..whole.len() - 1]), Err(NoList::Malformed));
-        assert_eq!(List::parse(&whole[1..]), Err(NoList::Malformed));
-        assert_eq!(List::parse(&whole).unwrap().bytes(), whole);
+        assert_eq!(Acl::parse(&whole[..whole.len() - 1]), Err(NoAcl::Malformed));
+        assert_eq!(Acl::parse(&whole[1..]), Err(NoAcl::Malformed));
+        assert_eq!(Acl::parse(&whole).unwrap().bytes(), whole);
 
         let many = |count| {
             let users = std::iter::repeat_n((USER, 6), count);
             let rest = [(GROUP, 5), (MASK, 4), (OTHERS, 1)];
             let all: Vec<_> = [(OWNER, 7)].into_iter().chain(users).chain(rest).collect();
-            List::parse(&bytes(&all)).map(|list| list.is_plain())
+            Acl::parse(&bytes(&all)).map(|list| list.is_plain())
         };
         assert_eq!(many(ENTRIES_MAX - 4), Ok(false));
-        assert_eq!(many(ENTRIES_MAX - 3), Err(NoList::TooLong));
+        assert_eq!(many(ENTRIES_MAX - 3), Err(NoAcl::TooLong));
     }
 
     #[test]

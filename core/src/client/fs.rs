@@ -85,7 +85,7 @@ pub const ROOT: Ino = Ino(1);
 
 /// Most locks that one task holds: [`Limits::holds_per_op`](crate::lock::client::Limits) must not
 /// be less. A rename that replaces: the rename lock, four inodes, their four old places in an index
-/// and the new one, and the orphan's.
+/// and the new one, the orphan's, and a whiteout's.
 pub const HOLDS_MAX: usize = 12;
 
 /// Misses of one run that are filled in the middle of it. With more it stops.
@@ -390,7 +390,7 @@ impl Task {
 /// The file system of a mount.
 pub struct Fs<'m> {
     secret: NameSecret,
-    /// The volume has access control lists, and extended attributes of 64 KiB.
+    /// The volume has access control lists, and what else comes with that feature.
     acls: bool,
     table: Table<'m>,
     changes: Changes<'m>,
@@ -531,7 +531,7 @@ impl Run<'_, '_, '_, '_> {
             Op::Create { dir, name, mode, how, exclusive } => {
                 self.create(*dir, name.name(), *mode, *how, *exclusive)
             }
-            Op::Tmpfile { dir, mode, how: _ } => self.tmpfile(*dir, *mode),
+            Op::Tmpfile { dir, mode } => self.make_open(*dir, None, *mode),
             Op::Unlink { dir, name } => self.remove(*dir, name.name(), false),
             Op::Rmdir { dir, name } => self.remove(*dir, name.name(), true),
             Op::Rename { dir, name, to_dir, to_name, mode } => {

@@ -44,6 +44,13 @@
 //! write. A **sticky** directory lets only its owner, the owner of what is named, and user 0 remove
 //! or replace an entry ([`OpError::NotPermitted`]).
 //!
+//! # Protection
+//!
+//! What an inode's [`Protection`](crate::format::item::Protection) forbids is refused to everybody
+//! with [`OpError::NotPermitted`], also through files that were open before. Of an immutable inode
+//! only the protection changes. One that is append-only is opened for appending and appended to,
+//! gets space, entries, and both times set to now; and nothing else.
+//!
 //! # Times
 //!
 //! "atime", "mtime" and "ctime" below say which times of which inode become [`Request::now`].
@@ -285,8 +292,6 @@ pub enum Op {
         dir: Ino,
         /// Permissions.
         mode: NewMode,
-        /// How to open it.
-        how: OpenHow,
     },
     /// Removes a name that isn't a directory's ([`IsDirectory`](OpError::IsDirectory)). Change,
     /// sticky. Directory: mtime, ctime. Inode: ctime. What has no name left lives on while any
@@ -510,10 +515,7 @@ impl Op {
     #[must_use]
     pub fn writes(&self) -> bool {
         match self {
-            Op::Open { how, .. } => match how.access {
-                OpenAccess::Write | OpenAccess::ReadWrite => true,
-                OpenAccess::Read | OpenAccess::Execute => how.truncate,
-            },
+            Op::Open { how, .. } => how.access.writes() || how.truncate,
             Op::Setattr { .. }
             | Op::Symlink { .. }
             | Op::Mknod { .. }

@@ -68,7 +68,8 @@ record! {
         /// Zero.
         reserved: [u8; 2],
         /// Bit 0: a truncation to `size` is in progress, extents behind it are to be removed. Bit
-        /// 1: somebody has asked for the space that is reserved behind it.
+        /// 1: somebody has asked for the space that is reserved behind it. On volumes with bit 0 of
+        /// `incompat`, bit 2: immutable; bit 3: append-only.
         flags: U32,
         /// Bytes of a file or of a symlink's target; of a directory, the sum of its names' lengths.
         size: U64,
@@ -96,8 +97,9 @@ record! {
         mode: U32,
         /// Of a device: bits 0-7 and 20-31 the minor number, bits 8-19 the major. Else 0.
         rdev: U32,
-        /// Zero.
-        reserved_2: [u8; 4],
+        /// On volumes with bit 0 of `incompat`: at least so many blocks are reserved and not
+        /// written. Counted from when somebody asks for space until none of it is left. Else 0.
+        unwritten_blocks: U32,
         /// When it was last read.
         atime: TimeRecord,
         /// When the inode was last changed.
@@ -145,7 +147,10 @@ record! {
 /// Inodes don't need a generation: their numbers are never reused.
 const INODE_TRUNCATING: u32 = 1;
 const INODE_PREALLOCATED: u32 = 2;
-const INODE_FLAGS: u32 = INODE_TRUNCATING | INODE_PREALLOCATED;
+const INODE_IMMUTABLE: u32 = 4;
+const INODE_APPEND_ONLY: u32 = 8;
+const INODE_FLAGS: u32 =
+    INODE_TRUNCATING | INODE_PREALLOCATED | INODE_IMMUTABLE | INODE_APPEND_ONLY;
 
 const EXTENT_OFFLINE: u8 = 1;
 const EXTENT_UNWRITTEN: u8 = 2;
@@ -243,6 +248,20 @@ impl Time {
     }
 }
 
+/// What nobody may do to a file or a directory, not even user 0, as chattr(1) sets it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Protection {
+    /// Nothing about it changes.
+    pub immutable: bool,
+    /// It only gains: a file data at its end, a directory names.
+    pub append_only: bool,
+}
+
+impl Protection {
+    /// That of most inodes.
+    pub const NONE: Protection = Protection { immutable: false, append_only: false };
+}
+
 /// An inode. The fields are those of [`InodeRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inode {
@@ -254,6 +273,8 @@ pub struct Inode {
     pub truncating: bool,
     /// Somebody has asked for the space that is reserved behind the end.
     pub preallocated: bool,
+    /// What nobody may do to it.
+    pub protection: Protection,
     /// Bytes.
     pub size: u64,
     /// Transaction that last changed the inode.
@@ -266,6 +287,8 @@ pub struct Inode {
     pub online_blocks: u64,
     /// Blocks whose data only an archive holds.
     pub offline_blocks: u64,
+    /// Blocks that somebody has asked for, and nobody has written yet.
+    pub unwritten_blocks: u32,
     /// Position of the next entry, in a directory.
     pub next_readdir_pos: u64,
     /// Number of the next extended attribute.
@@ -295,7 +318,7 @@ impl Inode {
         if record.version.get() != INODE_VERSION || record.flags.get() & !INODE_FLAGS != 0 {
             return Err(Corruption::Value);
         }
-        if record.reserved != [0; 2] || record.reserved_2 != [0; 4] {
+        if record.reserved != [0; 2] {
             return Err(Corruption::Reserved);
         }
         let mode = record.mode.get();
@@ -306,12 +329,17 @@ impl Inode {
                 .map_err(|_| Corruption::Value)?,
             truncating: record.flags.get() & INODE_TRUNCATING != 0,
             preallocated: record.flags.get() & INODE_PREALLOCATED != 0,
+            protection: Protection {
+                immutable: record.flags.get() & INODE_IMMUTABLE != 0,
+                append_only: record.flags.get() & INODE_APPEND_ONLY != 0,
+            },
             size: record.size.get(),
             meta_seq: record.meta_seq.into(),
             data_seq: record.data_seq.into(),
             data_version: record.data_version.get(),
             online_blocks: record.online_blocks.get(),
             offline_blocks: record.offline_blocks.get(),
+            unwritten_blocks: record.unwritten_blocks.get(),
             next_readdir_pos: record.next_readdir_pos.get(),
             next_xattr_id: record.next_xattr_id.get(),
             nlink: record.nlink.get(),
@@ -359,6 +387,7 @@ impl Inode {
             && positions.contains(&self.next_readdir_pos)
             && self.online_blocks <= blocks_max
             && self.offline_blocks <= blocks_max
+            && u64::from(self.unwritten_blocks) <= blocks_max
             && self.nlink <= LINKS_MAX
             && (self.rdev == 0 || self.kind.is_device())
     }
@@ -367,8 +396,10 @@ impl Inode {
     #[must_use]
     pub fn emit(&self) -> InodeRecord {
         let flag = |set: bool, flag: u32| if set { flag } else { 0 };
-        let flags =
-            flag(self.truncating, INODE_TRUNCATING) | flag(self.preallocated, INODE_PREALLOCATED);
+        let flags = flag(self.truncating, INODE_TRUNCATING)
+            | flag(self.preallocated, INODE_PREALLOCATED)
+            | flag(self.protection.immutable, INODE_IMMUTABLE)
+            | flag(self.protection.append_only, INODE_APPEND_ONLY);
         InodeRecord {
             version: INODE_VERSION.into(),
             reserved: [0; 2],
@@ -386,7 +417,7 @@ impl Inode {
             gid: self.gid.into(),
             mode: self.mode().into(),
             rdev: self.rdev.into(),
-            reserved_2: [0; 4],
+            unwritten_blocks: self.unwritten_blocks.into(),
             atime: self.atime.emit(),
             ctime: self.ctime.emit(),
             mtime: self.mtime.emit(),

@@ -63,7 +63,7 @@ use outrider_hosted::witness::{Name, Report, Ward, Witness, mount_grace};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -100,6 +100,7 @@ const VALID_PART: u32 = 20;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// cache, to have the kernel remember names and attributes until another host changes them;
+/// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
 /// nowitness, see below.
@@ -121,7 +122,7 @@ pub(crate) struct Options {
     /// Mount options, with commas between them.
     #[arg(short = 'o', value_name = "OPTS")]
     options: Vec<String>,
-    /// Stay in the foreground.
+    /// Stay in the foreground, as a service does; and take the place of a mount that has died.
     #[arg(short)]
     foreground: bool,
     #[command(flatten)]
@@ -162,6 +163,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         return if options.fake { Ok(0) } else { remount(&options.dir, &parsed).map(|()| 0) };
     }
     let volume = Image::open(&options.device)?.volume()?;
+    // A service is started again by nobody who could unmount first.
+    if options.foreground && !options.fake && fuse::clear_away(&options.dir, &source(options)) {
+        warn(&format!("the mount at {} had died; this one takes its place", options.dir.display()));
+    }
     fuse::mount_point(&options.dir).map_err(|error| system(&options.dir, "mount at", &error))?;
     if let Some(slot) = parsed.quorum_slot {
         super::server::check_slot(&options.device, &volume, slot)?;
@@ -225,6 +230,8 @@ struct Life {
     now: Mutex<Known>,
     /// The node is not to be driven any more, however far it is.
     given_up: AtomicBool,
+    /// That to the kernel, once it is mounted.
+    connection: OnceLock<RawFd>,
     over: Bell,
 }
 
@@ -367,7 +374,8 @@ impl Watch {
     fn tell_witness(&mut self) {
         let Some(witness) = &mut self.witness else { return };
         let named = self.name.map_or(Ok(()), |name| witness.name(name));
-        if named.and_then(|()| witness.report(self.report)).is_ok() {
+        let shared = self.life.connection.get().map_or(Ok(()), |fd| witness.share(*fd));
+        if named.and(shared).and_then(|()| witness.report(self.report)).is_ok() {
             return;
         }
         // To end would harm its users more than to go on for a moment without one.
@@ -431,7 +439,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         }
     }
     let now = Mutex::new(Known::NEW);
-    let life = Arc::new(Life { now, given_up: AtomicBool::new(false), over });
+    let life =
+        Arc::new(Life { now, given_up: AtomicBool::new(false), connection: OnceLock::new(), over });
     let front = Arc::new(OnceLock::new());
     let grace = mount_grace(config.timing.lease, volume.fields().limits.recovery());
     let ward = Ward { device: std::path::absolute(path).map_err(failed)?, believed: 2 * valid };
@@ -480,6 +489,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
     let mounted = join(path, volume, parsed, &life, &mut signals)
         .and_then(|()| attach(options, parsed, volume, &front_end))
         .and_then(|mount| {
+            let _ = life.connection.set(mount.connection());
+            handle.wake();
             if !parsed.snapshot {
                 watch_or_tell().map_err(failed)?;
             }
@@ -668,15 +679,19 @@ fn turned_away(why: Option<ErrorCode>, is_over: bool) -> Option<String> {
     }
 }
 
+/// What the table of mounts calls the device.
+fn source(options: &Options) -> String {
+    options.device.canonicalize().unwrap_or_else(|_| options.device.clone()).display().to_string()
+}
+
 fn attach(
     options: &Options,
     parsed: &MountOptions,
     volume: &Super,
     front_end: &Arc<Front>,
 ) -> Result<Mount, Failure> {
-    let shown = options.device.canonicalize().unwrap_or_else(|_| options.device.clone());
     let fuse_options = fuse::Options {
-        source: shown.display().to_string(),
+        source: source(options),
         read_only: parsed.read_only,
         allow_other: parsed.allow_other,
         nodev: parsed.nodev,
@@ -685,6 +700,7 @@ fn attach(
         // What nobody changes has no server, who could see to that.
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
+        idmap: parsed.idmap,
         ..fuse::Options::default()
     };
     let mount = Mount::new(&options.dir, &fuse_options, |replies| {

@@ -9,15 +9,17 @@
 
 use super::Failure;
 use super::device::system;
-use outrider_hosted::mount::MountOptions;
-use outrider_hosted::mounts::mounts;
-use rustix::fs::removexattr;
-use rustix::io::Errno;
+use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
+use outrider_hosted::mounts::{mounts, telling_xattr};
+use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
 use std::path::Path;
 
-/// An attribute that nobody has. Who may write is told just that.
-const NOBODYS: &str = "user.outrider.nobodys";
+/// Whether the mount's process takes changes. One that is too old to say refuses them by itself.
+fn takes_changes(at: &Path) -> bool {
+    let mut told = [0];
+    getxattr(at, telling_xattr(at, READ_ONLY_XATTR), &mut told).is_err() || told == *b"0"
+}
 
 /// Changes what the kernel lets programs do with a mount of ours.
 pub(super) fn remount(at: &Path, options: &MountOptions) -> Result<(), Failure> {
@@ -32,14 +34,11 @@ pub(super) fn remount(at: &Path, options: &MountOptions) -> Result<(), Failure> 
     flags.set(MountFlags::NODEV, options.nodev);
     flags.set(MountFlags::NOSUID, options.nosuid);
     flags.set(MountFlags::NOEXEC, options.noexec);
-    let set = |flags| mount_remount(&path, flags, "").map_err(|errno| failed(errno.into()));
-    set(flags)?;
-    if !options.read_only && removexattr(&path, NOBODYS) == Err(Errno::ROFS) {
-        set(flags | MountFlags::RDONLY)?;
+    if !options.read_only && !takes_changes(&path) {
         return Err(Failure::new(format!(
             "{} was mounted with ro, and takes no change; unmount it, and mount it with rw",
             at.display()
         )));
     }
-    Ok(())
+    mount_remount(&path, flags, "").map_err(|errno| failed(errno.into()))
 }

@@ -55,8 +55,8 @@ pub(crate) struct Options {
     /// if that is longer.
     #[arg(long, value_name = "MS")]
     io_lifetime_ms: Option<u32>,
-    /// Give files access control lists, as those of new volumes have. Released programs can't use
-    /// the volume any more then.
+    /// Give files access control lists and the attributes of chattr, as those of new volumes have.
+    /// Released programs can't use the volume any more then.
     #[arg(long)]
     acls: bool,
     /// Go on from the newest root that can be read, although servers have confirmed later commits.

@@ -1,7 +1,8 @@
 //! What `/proc` says of the thread that waits for a request.
 
+use super::wire::InHeader;
 use nix::libc::SYS_ftruncate;
-use outrider_core::client::op::Op;
+use outrider_core::client::op::{Caller, Op};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
@@ -27,6 +28,30 @@ fn status(pid: u32) -> Option<String> {
 
 fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// User and group in requests to a mount that can be id-mapped, but for those that make something.
+const UNSAID: u32 = u32::MAX;
+
+/// Who asks. Where the kernel doesn't say and it matters, it is who the thread is on this host.
+pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
+    if header.uid != UNSAID {
+        return Caller::checked(header.uid, header.gid, header.pid);
+    }
+    let matters = match op {
+        Op::Setattr { .. } | Op::Setxattr { .. } | Op::Listxattr { .. } | Op::Fallocate { .. } => {
+            true
+        }
+        Op::Getxattr { name, .. } => {
+            str::from_utf8(name.bytes()).is_ok_and(|name| name.contains("outrider."))
+        }
+        _ => false,
+    };
+    let status = matters.then(|| status(header.pid)).flatten().unwrap_or_default();
+    // The last of four is the one that counts for files.
+    let id = |name| field(&status, name)?.split_ascii_whitespace().next_back()?.parse().ok();
+    let (uid, gid) = (id("Uid").unwrap_or(UNSAID), id("Gid").unwrap_or(UNSAID));
+    Caller { mapped: true, ..Caller::checked(uid, gid, header.pid) }
 }
 
 /// Whether the thread is in the group, besides its own. Read from `/proc` each time: a thread that
@@ -147,6 +172,8 @@ pub fn is_truncating(pid: u32) -> bool {
 /// Capabilities, as bits, to give a file to others, and to do with it what its owner may.
 const CHOWN: u64 = 1 << 0;
 const FOWNER: u64 = 1 << 3;
+/// That to change its protection.
+const LINUX_IMMUTABLE: u64 = 1 << 9;
 
 /// Whose files a thread may change by its capabilities, as if they were its user's.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -201,6 +228,8 @@ fn look_at_reach(pid: u32, op: &Op) -> Option<Reach> {
         _ => return None,
     };
     let needed = if owner { CHOWN } else { 0 } | if others { FOWNER } else { 0 };
+    let protects = matches!(op, Op::Setattr { set, .. } if set.protection.is_some());
+    let needed = needed | if protects { LINUX_IMMUTABLE } else { 0 };
     if mask(&status(pid)?, "CapEff") & needed != needed {
         return None;
     }

@@ -8,6 +8,7 @@
 //! What this module deliberately doesn't know: how requests are read, and who executes them.
 
 use super::buffer::Buffer;
+use super::chattr::{self, Dialect};
 use super::wire::{self, InHeader, fattr, opcode, open};
 use outrider_core::client::op::{
     FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
@@ -61,6 +62,8 @@ pub(super) enum Form {
     Entries,
     /// Attributes, with the time when the file was made.
     Birth,
+    /// That of an ioctl, with the file's protection if that was asked for.
+    Ioctl(Option<&'static Dialect>),
     /// An open file, with flags for the kernel, which depend on whether it is open for writing.
     File { writes: bool },
 }
@@ -70,7 +73,7 @@ impl Form {
     pub(super) fn closed_aloud(self) -> Form {
         match self {
             Form::File { .. } => Form::File { writes: true },
-            Form::Plain | Form::Entries | Form::Birth => self,
+            Form::Plain | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
         }
     }
 }
@@ -173,6 +176,10 @@ fn decode_tree(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
             return Ok(Message::Operation(Op::Getattr { ino }, Memory::None, Form::Birth));
         }
         opcode::SETATTR => decode_setattr(ino, &parts.record()?)?,
+        opcode::IOCTL => {
+            let (op, asked) = chattr::decode(ino, &parts.record()?, parts.0)?;
+            return Ok(Message::Operation(op, Memory::None, Form::Ioctl(asked)));
+        }
         opcode::ACCESS => {
             let args: wire::AccessIn = parts.record()?;
             Op::Access { ino, mask: (args.mask & 7) as u8 }
@@ -238,6 +245,7 @@ fn decode_rename(dir: Ino, to_dir: u64, flags: u32, parts: &mut Parts<'_>) -> Re
         0 => RenameMode::Replace,
         1 => RenameMode::NoReplace,
         2 => RenameMode::Exchange,
+        4 | 5 => RenameMode::Whiteout { replace: flags == 4 },
         _ => return Err(Errno::INVAL),
     };
     Ok(Op::Rename { dir, name: parts.name()?, to_dir: Ino(to_dir), to_name: parts.name()?, mode })
@@ -258,6 +266,7 @@ fn decode_setattr(ino: Ino, args: &wire::SetattrIn) -> Result<Op, Errno> {
         size: has(fattr::SIZE).then_some(args.size),
         atime: time(fattr::ATIME, fattr::ATIME_NOW, args.atime, args.atimensec)?,
         mtime: time(fattr::MTIME, fattr::MTIME_NOW, args.mtime, args.mtimensec)?,
+        protection: None,
         clear_setid: has(fattr::KILL_SUIDGID),
     };
     Ok(Op::Setattr { ino, handle: has(fattr::FH).then_some(Handle(args.fh)), set })
@@ -287,7 +296,7 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
         opcode::TMPFILE => {
             let args: wire::CreateIn = parts.record()?;
             let how = open_how(args.flags, args.open_flags);
-            (Op::Tmpfile { dir: ino, mode: new_mode(args.mode, args.umask), how }, file(&how))
+            (Op::Tmpfile { dir: ino, mode: new_mode(args.mode, args.umask) }, file(&how))
         }
         opcode::OPENDIR => (Op::Opendir { ino }, Form::Plain),
         opcode::RELEASE | opcode::RELEASEDIR => {
@@ -311,18 +320,16 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
 }
 
 fn file(how: &OpenHow) -> Form {
-    let writes = match how.access {
-        OpenAccess::Read | OpenAccess::Execute => false,
-        OpenAccess::Write | OpenAccess::ReadWrite => true,
-    };
-    Form::File { writes }
+    Form::File { writes: how.access.writes() }
 }
 
 fn open_how(flags: u32, open_flags: u32) -> OpenHow {
     let access = match flags & open::ACCESS {
         open::READ_ONLY if flags & open::EXECUTE != 0 => OpenAccess::Execute,
         open::READ_ONLY => OpenAccess::Read,
+        open::WRITE_ONLY if flags & open::APPEND != 0 => OpenAccess::Append,
         open::WRITE_ONLY => OpenAccess::Write,
+        _ if flags & open::APPEND != 0 => OpenAccess::ReadAppend,
         _ => OpenAccess::ReadWrite,
     };
     OpenHow {
@@ -593,8 +600,8 @@ mod tests {
         let long = [&[b'n'; 256][..], b"\0"].concat();
         assert_eq!(operation(opcode::LOOKUP, &long, 0), Err(Errno::NAMETOOLONG));
         assert_eq!(operation(opcode::LOOKUP, b"unended", 0), Err(Errno::INVAL));
-        let whiteout = words(&[6, 0, 4, 0], b"a\0b\0");
-        assert_eq!(operation(opcode::RENAME2, &whiteout, 0), Err(Errno::INVAL));
+        let exchanged_whiteout = words(&[6, 0, 6, 0], b"a\0b\0");
+        assert_eq!(operation(opcode::RENAME2, &exchanged_whiteout, 0), Err(Errno::INVAL));
         let collapse = words(&[1, 0, 0, 0, 4096, 0, 8, 0], &[]);
         assert_eq!(operation(opcode::FALLOCATE, &collapse, 0), Err(Errno::OPNOTSUPP));
         let directory = words(&[0o040_755, 0, 0, 0], b"d\0");

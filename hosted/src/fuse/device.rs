@@ -14,14 +14,15 @@
 
 use super::Filesystem;
 use super::buffer::{BUFFER_BYTES, Buffer, Pool};
+use super::caller::identify;
 use super::decode::{self, Form, HEAD_BYTES, Memory, Message};
 use super::encode;
 use super::mounting::{self, Detach, MountPoint, Options};
 use super::wire::{InHeader, InitIn, InitOut, OutHeader, init, opcode};
-use outrider_core::client::op::{Caller, Lent, Op, OpError, Reply, Request, RequestId, Valid};
+use outrider_core::client::op::{Lent, Op, OpError, Reply, Request, RequestId, Valid};
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::beliefs::BRIEF;
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::io::{Errno, readv, writev};
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
@@ -216,8 +217,12 @@ impl Mount {
         let mut mount = Mount { device, point, maps_shared, has_locks, readers };
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
-        let wanted = WANTED | locks | acls;
-        let agreed = greet(&mount.device, wanted)?;
+        let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
+        let agreed = greet(&mount.device, WANTED | locks | acls | idmap)?;
+        if agreed & idmap != idmap {
+            let what = "-o idmap needs Linux 6.12 or later; mount without it";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+        }
         mount.maps_shared = agreed & init::DIRECT_IO_ALLOW_MMAP != 0;
         let has_locks = agreed & LOCKS != 0;
         mount.has_locks = has_locks;
@@ -264,6 +269,13 @@ impl Mount {
     #[must_use]
     pub fn has_locks(&self) -> bool {
         self.has_locks
+    }
+
+    /// The number of its connection among what this process has open, for who is to
+    /// [wind it up](super::wind_up).
+    #[must_use]
+    pub fn connection(&self) -> RawFd {
+        self.device.fd.as_raw_fd()
     }
 
     /// A way to answer requests.
@@ -476,7 +488,7 @@ impl<F: Filesystem> Reader<F> {
     fn hand_over(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
         let now = clock_gettime(ClockId::Realtime);
         let now = Time { sec: now.tv_sec, nsec: now.tv_nsec as u32 };
-        let caller = Caller::checked(header.uid, header.gid, header.pid);
+        let caller = identify(header, &op);
         let request = Request { caller, now, op, lent };
         self.filesystem.handle_request(RequestId(header.unique), request);
     }

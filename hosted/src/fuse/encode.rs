@@ -6,6 +6,7 @@
 //!
 //! What this module deliberately doesn't know: which request is answered.
 
+use super::chattr;
 use super::decode::Form;
 use super::wire::{
     self, AttrOut, DirentOut, EntryOut, GetattrOut, OpenOut, StatxAttr, StatxOut, StatxTime,
@@ -40,6 +41,9 @@ pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body
         Reply::Entry(attr) => body.extend(entry(attr, valid).as_bytes()),
         Reply::Attr(attr) if form == Form::Birth => body.extend(statx(attr, valid).as_bytes()),
         Reply::Attr(attr) => {
+            if let Form::Ioctl(asked) = form {
+                return chattr::encode(attr.protection, asked, body);
+            }
             let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
             let out = GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr) };
             body.extend(out.as_bytes());
@@ -53,7 +57,7 @@ pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body
             Form::Entries => {
                 EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
             }
-            Form::Plain | Form::Birth | Form::File { .. } => body.extend(lent),
+            Form::Plain | Form::Birth | Form::Ioctl(_) | Form::File { .. } => body.extend(lent),
         },
         Reply::Size(size) => {
             body.extend(wire::GetxattrOut { size: *size, padding: 0 }.as_bytes());
@@ -149,7 +153,7 @@ fn opened(handle: Handle, form: Form) -> OpenOut {
         Form::File { writes: true } => wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES,
         // Whoever has written nothing has no error of a write to be told.
         Form::File { writes: false } => wire::FOPEN_DIRECT_IO | wire::FOPEN_NOFLUSH,
-        Form::Plain | Form::Entries | Form::Birth => 0,
+        Form::Plain | Form::Entries | Form::Birth | Form::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }
 }

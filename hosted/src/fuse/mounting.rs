@@ -2,11 +2,11 @@
 //!
 //! # Invariants
 //!
-//! * Only our own mount is ever unmounted: it is known by the number of its device, because another
-//!   may lie at, or over, the same path.
+//! * No mount that works is ever unmounted but our own: it is known by the number of its device,
+//!   because another may lie at, or over, the same path.
 //!
 //! A mount whose process died (also by SIGKILL) answers ENOTCONN to everything; `umount -l`, or
-//! `fusermount3 -u -z` for a user, takes it away, and mounting over it says so.
+//! `fusermount3 -u -z` for a user, takes it away, and so does [`clear_away`].
 
 use crate::mounts::mounts;
 use rustix::cmsg_space;
@@ -44,6 +44,8 @@ pub struct Options {
     pub file_locks: bool,
     /// Files have access control lists, by which the kernel checks who may do what.
     pub acls: bool,
+    /// It can be mounted again with other owners.
+    pub idmap: bool,
     /// Threads that read requests.
     pub readers: usize,
 }
@@ -59,6 +61,7 @@ impl Default for Options {
             noexec: false,
             file_locks: false,
             acls: false,
+            idmap: false,
             readers: 2,
         }
     }
@@ -103,6 +106,21 @@ pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Takes away what a mount of this source has left at the path when its process died, so that one
+/// that is started again comes back to the same place. Says whether it has.
+#[must_use]
+pub fn clear_away(at: &Path, source: &str) -> bool {
+    let is_dead = mount_point(at).is_err_and(|error| error.kind() == io::ErrorKind::NotConnected);
+    let left = || {
+        let path = fs::canonicalize(at).ok()?;
+        let there = mounts().ok()?.into_iter().rfind(|mount| mount.path == path)?;
+        let by_helper = !rustix::process::geteuid().is_root();
+        let is_ours = there.is_outrider() && there.source == Path::new(source);
+        is_ours.then_some(MountPoint { path, device: there.device, by_helper })
+    };
+    is_dead && left().is_some_and(|point| point.detach(Detach::Lazily).is_ok())
 }
 
 /// Mounts at an existing directory, and gives the connection to the kernel.

@@ -86,6 +86,8 @@ wire! {
         fh: u64, owner: u64, start: u64, end: u64, kind: u32, pid: u32, lk_flags: u32, padding: u32,
     }
     LkOut [24] { start: u64, end: u64, kind: u32, pid: u32 }
+    IoctlIn [32] { fh: u64, flags: u32, cmd: u32, arg: u64, in_size: u32, out_size: u32 }
+    IoctlOut [16] { result: i32, flags: u32, in_iovs: u32, out_iovs: u32 }
     InterruptIn [8] { unique: u64 }
     FallocateIn [32] { fh: u64, offset: u64, length: u64, mode: u32, padding: u32 }
     LseekIn [24] { fh: u64, offset: u64, whence: u32, padding: u32 }
@@ -141,6 +143,7 @@ pub(super) mod opcode {
     pub(crate) const CREATE: u32 = 35;
     pub(crate) const INTERRUPT: u32 = 36;
     pub(crate) const DESTROY: u32 = 38;
+    pub(crate) const IOCTL: u32 = 39;
     pub(crate) const BATCH_FORGET: u32 = 42;
     pub(crate) const FALLOCATE: u32 = 43;
     pub(crate) const READDIRPLUS: u32 = 44;
@@ -154,6 +157,7 @@ pub(super) mod notify {
     pub(crate) const INVAL_INODE: i32 = 2;
     pub(crate) const INVAL_ENTRY: i32 = 3;
     pub(crate) const DELETE: i32 = 6;
+    pub(crate) const RESEND: i32 = 7;
     pub(crate) const INC_EPOCH: i32 = 8;
 
     pub(crate) const EXPIRE_ONLY: u32 = 1;
@@ -179,6 +183,7 @@ pub(super) mod init {
     pub(crate) const INIT_EXT: u64 = 1 << 30;
     pub(crate) const HAS_EXPIRE_ONLY: u64 = 1 << 35;
     pub(crate) const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
+    pub(crate) const ALLOW_IDMAP: u64 = 1 << 40;
 }
 
 pub(super) mod fattr {

@@ -616,7 +616,7 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
             what: What::Lock,
             subject: Subject::None,
             signal: Signal::None,
-            counted: None,
+            counted: Some(self.tally.note_lock()),
         };
         locked(&self.pending).insert(id, pending);
         if self.is_failing() && want != Want::Give {
@@ -784,6 +784,7 @@ impl Core for Mount<'static> {
             client: self.client(),
             stable: self.stable(),
             root: self.root(),
+            read_only: self.config().read_only,
         }
     }
 

@@ -54,6 +54,8 @@ pub struct MountOptions {
     pub witness: bool,
     /// The kernel goes by names and attributes without asking for them each time.
     pub cache: bool,
+    /// It can be mounted again with other owners, as containers have it.
+    pub idmap: bool,
     /// Where it serves metrics.
     pub metrics: Option<SocketAddr>,
     /// The least that is told, if that is said.
@@ -76,6 +78,7 @@ impl Default for MountOptions {
             fence: None,
             witness: true,
             cache: false,
+            idmap: false,
             metrics: None,
             tells_from: None,
         }
@@ -223,6 +226,8 @@ impl MountOptions {
             ("nowitness", None) => self.witness = false,
             ("cache", None) => self.cache = true,
             ("nocache", None) => self.cache = false,
+            ("idmap", None) => self.idmap = true,
+            ("noidmap", None) => self.idmap = false,
             ("verbose", None) => self.tells_from = Some(Level::Info),
             ("quiet", None) => self.tells_from = Some(Level::Warning),
             ("noserver", Some(value)) => self.no_server = Some(no_server(value).ok_or_else(wrong)?),

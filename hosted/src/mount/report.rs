@@ -25,6 +25,8 @@ pub const PID_XATTR: &str = "outrider.pid";
 
 /// The attribute that says whether the mount is one of a snapshot, without a server: 1 or 0.
 pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";
+/// The attribute that says whether the mount's process refuses every change: 1 or 0.
+pub const READ_ONLY_XATTR: &str = "outrider.read_only";
 
 /// The attribute that says which volume it is and how far it has come: lines of a name, a blank and
 /// a value; only for user 0.
@@ -51,12 +53,14 @@ pub struct Facts {
     pub stable: Seq,
     /// The newest root it has heard of.
     pub root: CommitNo,
+    /// It refuses every change.
+    pub read_only: bool,
 }
 
 impl Facts {
     /// The text of [`STATFS_XATTR`].
     pub(super) fn report(&self) -> String {
-        let Facts { fsid, client, stable, root } = *self;
+        let Facts { fsid, client, stable, root, read_only: _ } = *self;
         let client = client.map_or(0, |client| client.0);
         let (stable, root) = (stable.0, root.0);
         format!("fsid {fsid:016x}\nclient {client}\ncommitted_seq {stable}\nroot_commit {root}\n")
@@ -122,8 +126,8 @@ const fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// What operations are called, in the order of [`index`].
-const NAMES: [&str; 33] = [
+/// What operations are called, in the order of [`index`]; last what is asked of file locks.
+const NAMES: [&str; 34] = [
     "lookup",
     "forget",
     "getattr",
@@ -157,6 +161,7 @@ const NAMES: [&str; 33] = [
     "query",
     "find",
     "tmpfile",
+    "lock",
 ];
 
 const fn index(op: &Op) -> usize {
@@ -204,6 +209,13 @@ pub(super) struct Counted {
     came: Instant,
 }
 
+/// How many locks of files the programs of a mount hold, and how many they wait for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Locking {
+    pub(super) held: usize,
+    pub(super) awaited: usize,
+}
+
 /// What the kernel has asked for.
 #[derive(Debug)]
 pub(super) struct Tally {
@@ -227,7 +239,15 @@ impl Default for Tally {
 impl Tally {
     /// A request has come.
     pub(super) fn note_request(&self, op: &Op) -> Counted {
-        let index = index(op);
+        self.note(index(op))
+    }
+
+    /// One about a lock of a file has come.
+    pub(super) fn note_lock(&self) -> Counted {
+        self.note(NAMES.len() - 1)
+    }
+
+    fn note(&self, index: usize) -> Counted {
         self.asked[index].fetch_add(1, Ordering::Relaxed);
         Counted { index, came: Instant::now() }
     }
@@ -260,7 +280,7 @@ impl Tally {
     }
 
     /// The text of [`COUNTERS_XATTR`].
-    pub(super) fn report(&self, state: MountState, core: &Counters) -> String {
+    pub(super) fn report(&self, state: MountState, core: &Counters, locks: Locking) -> String {
         let mut text = format!("state.{} 1\n", name(state));
         let mut line = |group: &str, name: &str, value: u64| {
             writeln!(text, "{group}.{name} {value}").expect("a string takes all");
@@ -268,6 +288,8 @@ impl Tally {
         for (name, asked) in NAMES.iter().zip(&self.asked) {
             line("fuse", name, asked.load(Ordering::Relaxed));
         }
+        line("file_locks", "held", locks.held as u64);
+        line("file_locks", "awaited", locks.awaited as u64);
         line("sink", "transfers", self.transfers.load(Ordering::Relaxed));
         line("sink", "queued", self.queued.load(Ordering::Relaxed));
         let Counters {
@@ -276,6 +298,7 @@ impl Tally {
             greetings,
             violations,
             lock_messages,
+            file_lock_messages,
             transactions,
             loans,
             roots,
@@ -292,6 +315,7 @@ impl Tally {
         for (name, value) in [
             ("greetings", greetings),
             ("lock_messages", lock_messages),
+            ("file_lock_messages", file_lock_messages),
             ("transactions", transactions),
             ("loans", loans),
             ("roots", roots),

@@ -622,7 +622,9 @@ impl Process {
         match replaced {
             Some(other) if state.is_within(dir.ino, other.ino) => match mode {
                 RenameMode::Exchange => failed(OpError::Invalid),
-                RenameMode::Replace | RenameMode::NoReplace => failed(OpError::NotEmpty),
+                RenameMode::Replace | RenameMode::NoReplace | RenameMode::Whiteout { .. } => {
+                    failed(OpError::NotEmpty)
+                }
             },
             Some(_) | None => Ok(()),
         }

@@ -106,6 +106,10 @@ impl Host {
                     RenameMode::Replace => RenameFlags::empty(),
                     RenameMode::NoReplace => RenameFlags::NOREPLACE,
                     RenameMode::Exchange => RenameFlags::EXCHANGE,
+                    RenameMode::Whiteout { replace: true } => RenameFlags::WHITEOUT,
+                    RenameMode::Whiteout { replace: false } => {
+                        RenameFlags::WHITEOUT | RenameFlags::NOREPLACE
+                    }
                 };
                 fs::renameat_with(CWD, self.at(path), CWD, self.at(to), flags).map(unit)
             }

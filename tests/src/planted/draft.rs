@@ -5,8 +5,8 @@
 use super::layout::Layout;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{
-    Dirent, FileExtent, FileKind, Inode, Mapping, Name, Time, VALUE_BYTES_MAX, Xattr, XattrName,
-    symlink_part, symlink_parts,
+    Dirent, FileExtent, FileKind, Inode, Mapping, Name, Protection, Time, VALUE_BYTES_MAX, Xattr,
+    XattrName, symlink_part, symlink_parts,
 };
 use outrider_core::format::key::{FIRST_POS, FileBlock, Key, NameSecret, name_hash};
 use outrider_core::format::records::{ClientRecord, ClientState, Pool};
@@ -192,6 +192,8 @@ impl Draft {
             permissions: 0o644,
             truncating: false,
             preallocated: false,
+            protection: Protection::NONE,
+            unwritten_blocks: 0,
             size: u64::from(kind == FileKind::Symlink),
             meta_seq,
             data_seq,

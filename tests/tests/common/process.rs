@@ -57,6 +57,12 @@ pub(crate) fn unused_port() -> u16 {
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
+/// Whether the kernel is of this version, or a later one.
+pub(crate) fn is_linux_at_least(version: [u32; 2]) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    release.split('.').map_while(|number| number.parse::<u32>().ok()).ge(version)
+}
+
 /// Waits until there is something, and fails when there never is.
 pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;

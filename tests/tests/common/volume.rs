@@ -101,10 +101,24 @@ impl Volume {
         (mount, at)
     }
 
+    /// Does something at two mounts of a new volume, which must be whole afterwards.
+    pub(crate) fn on_two_hosts(work: impl FnOnce(&Path, &Path)) {
+        let Some(volume) = Volume::make("128M") else { return };
+        let mut server = volume.serve();
+        let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
+        work(&here, &there);
+        one.stop();
+        two.stop();
+        server.stop();
+        volume.check();
+    }
+
     /// Where something is mounted: a directory.
     pub(crate) fn at(&self, name: &str) -> PathBuf {
         let at = self.dir.path().join(name);
-        fs::create_dir_all(&at).unwrap();
+        // A mount that has died there can't be asked whether it is a directory.
+        let made = fs::create_dir_all(&at).map_err(|error| error.kind());
+        assert!(matches!(made, Ok(()) | Err(std::io::ErrorKind::AlreadyExists)), "{made:?}");
         at
     }
 

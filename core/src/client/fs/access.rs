@@ -16,6 +16,16 @@ pub(super) const SEARCH: u8 = 1;
 const GROUP_EXECUTE: u16 = 0o010;
 const ANY_EXECUTE: u16 = 0o111;
 
+/// Whether the inode's protection lets something be added to it.
+pub(super) fn may_add(inode: &Inode) -> Result<(), OpError> {
+    if inode.protection.immutable { Err(OpError::NotPermitted) } else { Ok(()) }
+}
+
+/// Whether the inode's protection lets what it has be changed, or taken away.
+pub(super) fn may_alter(inode: &Inode) -> Result<(), OpError> {
+    if inode.protection.append_only { Err(OpError::NotPermitted) } else { may_add(inode) }
+}
+
 impl Run<'_, '_, '_, '_> {
     pub(super) fn is_root(&self) -> bool {
         self.caller.uid == 0
@@ -37,7 +47,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     pub(super) fn is_owner(&self, inode: &Inode) -> bool {
-        self.commands(inode) || self.caller.uid == inode.uid
+        self.commands(inode) || self.caller.mapped || self.caller.uid == inode.uid
     }
 
     /// Whether the caller has all the permissions in the mask.
@@ -83,6 +93,8 @@ impl Run<'_, '_, '_, '_> {
         as_directory: bool,
     ) -> Result<(), Stop> {
         self.may(dir, WRITE | SEARCH)?;
+        may_alter(dir)?;
+        may_alter(inode)?;
         let sticky = dir.permissions & STICKY != 0 && !self.caller.checked;
         if sticky && !self.is_owner(dir) && !self.is_owner(inode) {
             return Err(OpError::NotPermitted.into());

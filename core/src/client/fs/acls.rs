@@ -13,17 +13,17 @@
 use super::access::{SET_GID, WRITE};
 use super::xattrs::Stored;
 use super::{Run, Stop};
-use crate::client::acl::{AclKind, List, NoList};
+use crate::client::acl::{Acl, AclKind, NoAcl};
 use crate::client::op::{OpError, Reply, XattrMode};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::lock::Mode;
 
-impl From<NoList> for Stop {
-    fn from(why: NoList) -> Stop {
+impl From<NoAcl> for Stop {
+    fn from(why: NoAcl) -> Stop {
         Stop::Fail(match why {
-            NoList::Malformed => OpError::Invalid,
-            NoList::TooLong => OpError::TooBig,
+            NoAcl::Malformed => OpError::Invalid,
+            NoAcl::TooLong => OpError::TooBig,
         })
     }
 }
@@ -35,15 +35,15 @@ impl Run<'_, '_, '_, '_> {
         ino: Ino,
         inode: &Inode,
         kind: AclKind,
-    ) -> Result<Option<(Stored, List)>, Stop> {
+    ) -> Result<Option<(Stored, Acl)>, Stop> {
         // Most inodes never had an attribute.
         if !self.fs.acls || inode.next_xattr_id == 0 {
             return Ok(None);
         }
         let Some(stored) = self.find_xattr(ino, kind.name())? else { return Ok(None) };
-        let mut bytes = [0; List::BYTES_MAX];
+        let mut bytes = [0; Acl::BYTES_MAX];
         let len = self.read_xattr(ino, kind.name(), &stored, &mut bytes)?;
-        let list = List::parse(&bytes[..len]).map_err(|_| OpError::Io)?;
+        let list = Acl::parse(&bytes[..len]).map_err(|_| OpError::Io)?;
         Ok(Some((stored, list)))
     }
 
@@ -58,7 +58,7 @@ impl Run<'_, '_, '_, '_> {
         let inode = self.inode(ino)?;
         self.check_xattr(&inode, kind.name(), WRITE)?;
         let lent = self.lent.take().ok_or(OpError::Invalid)?;
-        let list = List::parse(lent.buf.get(..lent.len).ok_or(OpError::Invalid)?)?;
+        let list = Acl::parse(lent.buf.get(..lent.len).ok_or(OpError::Invalid)?)?;
         if kind == AclKind::Default && inode.kind != FileKind::Directory {
             return Err(OpError::AccessDenied.into());
         }
@@ -96,7 +96,7 @@ impl Run<'_, '_, '_, '_> {
         dir: Ino,
         parent: &Inode,
         kind: FileKind,
-    ) -> Result<Option<List>, Stop> {
+    ) -> Result<Option<Acl>, Stop> {
         if kind == FileKind::Symlink {
             return Ok(None);
         }
@@ -109,7 +109,7 @@ impl Run<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         new: &mut Inode,
-        mut inherited: List,
+        mut inherited: Acl,
     ) -> Result<(), Stop> {
         if new.kind == FileKind::Directory {
             self.edit_xattr(ino, new, AclKind::Default.name(), None, Some(inherited.bytes()))?;

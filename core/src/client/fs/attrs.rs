@@ -2,7 +2,7 @@
 //!
 //! What this module deliberately doesn't know: entries, extents.
 
-use super::access::{SET_GID, WRITE};
+use super::access::{SET_GID, WRITE, may_add, may_alter};
 use super::read::attr;
 use super::{Run, Stop};
 use crate::client::op::{Handle, OpError, Reply, SetAttr, SetTime};
@@ -35,11 +35,13 @@ impl Run<'_, '_, '_, '_> {
         set: &SetAttr,
     ) -> Result<Reply, Stop> {
         if !self.task.resized {
-            if set.size.is_some() {
+            // What takes several steps has ended before it is forbidden.
+            if set.size.is_some() || set.protection.is_some() {
                 self.claim(ino, true)?;
             }
             self.lock_inodes(&[(ino, Mode::Write)])?;
             let inode = self.inode(ino)?;
+            self.check_protection(&inode, set)?;
             self.check_setattr(ino, &inode, handle, set)?;
             match set.size {
                 Some(size) => self.resize(ino, size, set)?,
@@ -69,7 +71,7 @@ impl Run<'_, '_, '_, '_> {
 
     /// Changes an inode's fields, all but the extents behind its size.
     pub(super) fn set(&self, inode: &mut Inode, set: &SetAttr) -> Result<(), Stop> {
-        let commands = self.commands(inode);
+        let commands = self.commands(inode) || self.caller.mapped;
         if let Some(size) = set.size {
             inode.data_version += u64::from(size != inode.size);
             inode.size = size;
@@ -94,8 +96,28 @@ impl Run<'_, '_, '_, '_> {
         };
         inode.atime = time(set.atime, inode.atime);
         inode.mtime = time(set.mtime, inode.mtime);
+        inode.protection = set.protection.unwrap_or(inode.protection);
         inode.ctime = self.now;
         Ok(())
+    }
+
+    fn check_protection(&self, inode: &Inode, set: &SetAttr) -> Result<(), OpError> {
+        if set.protection.is_some_and(|new| new != inode.protection) {
+            if !self.fs.acls {
+                return Err(OpError::NotSupported);
+            }
+            if !self.is_root() {
+                return Err(OpError::NotPermitted);
+            }
+        }
+        if set.size.is_some() || set.permissions.is_some() || changes_owner(set) {
+            return may_alter(inode);
+        }
+        match (set.atime, set.mtime) {
+            (None, None) if set.protection.is_some() => Ok(()),
+            (None, None) | (Some(SetTime::Now), Some(SetTime::Now)) => may_add(inode),
+            (_, _) => may_alter(inode),
+        }
     }
 
     fn check_setattr(
@@ -106,6 +128,7 @@ impl Run<'_, '_, '_, '_> {
         set: &SetAttr,
     ) -> Result<(), Stop> {
         let owner = self.is_owner(inode);
+        let commands = self.commands(inode) || self.caller.mapped;
         let refuse = |refused: bool| match refused {
             true => Err(Stop::Fail(OpError::NotPermitted)),
             false => Ok(()),
@@ -129,10 +152,10 @@ impl Run<'_, '_, '_, '_> {
             }
         }
         if let Some(uid) = set.uid {
-            refuse(!(self.commands(inode) || owner && uid == inode.uid))?;
+            refuse(!(commands || owner && uid == inode.uid))?;
         }
         if let Some(gid) = set.gid {
-            let may = self.commands(inode) || owner && (gid == inode.gid || self.is_member(gid)?);
+            let may = commands || owner && (gid == inode.gid || self.is_member(gid)?);
             refuse(!may)?;
         }
         refuse(set.permissions.is_some() && (set.permissions > Some(0o7777) || !owner))?;

@@ -11,6 +11,7 @@
 //!
 //! What this module deliberately doesn't know: bytes.
 
+use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
 use super::{Moving, Run, Stage, Stop, Wait};
 use crate::client::op::{
@@ -22,6 +23,7 @@ use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::Mode;
 use heapless::Vec;
+use zerocopy::IntoBytes;
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -130,6 +132,11 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
+        if at == WriteAt::End {
+            may_add(&inode)?;
+        } else {
+            may_alter(&inode)?;
+        }
         let (wanted, end_max) = match at {
             WriteAt::Offset(at) => (at, u64::MAX),
             WriteAt::End => (inode.size, u64::MAX),
@@ -266,6 +273,9 @@ impl Run<'_, '_, '_, '_> {
         let patch = Patch::plan(&old, first, last, Change::Fill(run.start()));
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
+        if writes.is_none() || inode.unwritten_blocks > 0 {
+            self.put_unwritten(ino, &inode, &patch);
+        }
         self.apply()?;
         self.cx.blocks.take(run);
         self.task.needs_since = None;
@@ -334,6 +344,21 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
+    /// What the inode counts as unwritten after a patch. Writes reserve blocks too, which are left
+    /// out while nothing is counted: most files never pay for the count.
+    fn unwritten(&self, inode: &Inode, patch: &Patch) -> u32 {
+        let most = if self.fs.acls { u32::MAX } else { 0 };
+        (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, most.into()) as u32
+    }
+
+    /// Adds that count to the changes, where nothing else of the inode changes: no news for feeds.
+    pub(super) fn put_unwritten(&mut self, ino: Ino, old: &Inode, patch: &Patch) {
+        let new = Inode { unwritten_blocks: self.unwritten(old, patch), ..*old };
+        if new != *old {
+            self.fs.changes.replace(Key::inode(ino), new.emit().as_bytes());
+        }
+    }
+
     /// Changes extents, and the inode with them.
     pub(super) fn apply_patch(
         &mut self,
@@ -346,6 +371,7 @@ impl Run<'_, '_, '_, '_> {
         new.online_blocks = online.ok_or(OpError::Io)?;
         let offline = new.offline_blocks.checked_sub(patch.offline_gone);
         new.offline_blocks = offline.ok_or(OpError::Io)?;
+        new.unwritten_blocks = self.unwritten(old, patch);
         if !self.cx.blocks.has_room(patch.freed.len()) {
             return Err(Wait::Durable.into());
         }

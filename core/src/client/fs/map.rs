@@ -108,6 +108,16 @@ impl Patch {
         patch
     }
 
+    /// How many blocks more are reserved and not written.
+    #[must_use]
+    pub fn unwritten(&self) -> i64 {
+        let count = |extents: &[FileExtent]| {
+            let reserved = extents.iter().filter(|at| matches!(at.mapping, Mapping::Reserved(_)));
+            reserved.map(|extent| extent.len as i64).sum::<i64>()
+        };
+        count(&self.new) - count(&self.old)
+    }
+
     fn change(&mut self, extent: FileExtent, change: Change) {
         let len = extent.len as i64;
         match (change, extent.mapping) {

@@ -11,7 +11,7 @@
 //!
 //! What this module deliberately doesn't know: what a kernel remembers.
 
-use super::access::{READ, SEARCH, STICKY, WRITE};
+use super::access::{READ, SEARCH, STICKY, WRITE, may_add, may_alter};
 use super::read::{Found, attr};
 use super::{ROOT, Run, Stop, Wait};
 use crate::client::op::{
@@ -20,7 +20,8 @@ use crate::client::op::{
 };
 use crate::format::Ino;
 use crate::format::item::{
-    Dirent, FileKind, Inode, LINKS_MAX, Name, parse_symlink_part, symlink_part, symlink_parts,
+    Dirent, FileKind, Inode, LINKS_MAX, Name, Protection, parse_symlink_part, symlink_part,
+    symlink_parts,
 };
 use crate::format::key::{FIRST_POS, Key, LAST_POS, name_hash};
 use crate::lock::Mode;
@@ -142,16 +143,19 @@ impl Run<'_, '_, '_, '_> {
             self.fs.table.look_up(ino)?;
             return Ok(Reply::Created(attr(ino, &inode), handle));
         }
-        let (asked, masked) = (mode.permissions, mode.masked());
-        let making = Making { kind: FileKind::Regular, asked, masked, rdev: 0, target: &[] };
-        let (attr, handle) = self.make(dir, Some(name), &making, true)?;
-        Ok(Reply::Created(attr, handle.ok_or(OpError::TooManyOpen)?))
+        self.make_open(dir, Some(name), mode)
     }
 
-    pub(super) fn tmpfile(&mut self, dir: Ino, mode: NewMode) -> Result<Reply, Stop> {
+    /// Makes a regular file, with a name or without, and opens it.
+    pub(super) fn make_open(
+        &mut self,
+        dir: Ino,
+        name: Option<Name<'_>>,
+        mode: NewMode,
+    ) -> Result<Reply, Stop> {
         let (asked, masked) = (mode.permissions, mode.masked());
         let making = Making { kind: FileKind::Regular, asked, masked, rdev: 0, target: &[] };
-        let (attr, handle) = self.make(dir, None, &making, true)?;
+        let (attr, handle) = self.make(dir, name, &making, true)?;
         Ok(Reply::Created(attr, handle.ok_or(OpError::TooManyOpen)?))
     }
 
@@ -207,11 +211,12 @@ impl Run<'_, '_, '_, '_> {
         if parent.nlink == 0 {
             return Err(OpError::NotFound.into());
         }
+        may_add(parent)?;
         self.may(parent, WRITE)
     }
 
     /// The number for a new inode. Whoever only would have failed otherwise isn't told here.
-    fn new_ino(&mut self, dir: Ino, kind: FileKind) -> Result<Ino, Stop> {
+    pub(super) fn new_ino(&mut self, dir: Ino, kind: FileKind) -> Result<Ino, Stop> {
         match self.cx.inos.peek(dir, kind == FileKind::Directory) {
             Some(ino) => Ok(ino),
             None if self.cx.inos.want(&mut self.task.needs_since) => Err(OpError::NoSpace.into()),
@@ -293,13 +298,15 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// An inode as it is made, by this caller, now.
-    fn blank(&self, kind: FileKind) -> Inode {
+    pub(super) fn blank(&self, kind: FileKind) -> Inode {
         let now = self.now;
         Inode {
             kind,
             permissions: 0,
             truncating: false,
             preallocated: false,
+            protection: Protection::NONE,
+            unwritten_blocks: 0,
             size: 0,
             meta_seq: self.cx.feed_seq,
             data_seq: self.cx.feed_seq,
@@ -400,6 +407,7 @@ impl Run<'_, '_, '_, '_> {
         if inode.kind == FileKind::Directory {
             return Err(OpError::NotPermitted.into());
         }
+        may_alter(&inode)?;
         let is_first = inode.nlink == 0;
         let indices = [(Some(&parent), false), (Some(&inode), false)];
         match inode.nlink {
@@ -495,10 +503,15 @@ impl Run<'_, '_, '_, '_> {
             | FileKind::CharDevice
             | FileKind::BlockDevice => {}
         }
+        if how.truncate || matches!(how.access, OpenAccess::Write | OpenAccess::ReadWrite) {
+            may_alter(&inode)?;
+        } else if how.access.writes() {
+            may_add(&inode)?;
+        }
         let mask = match how.access {
             OpenAccess::Read => READ,
-            OpenAccess::Write => WRITE,
-            OpenAccess::ReadWrite => READ | WRITE,
+            OpenAccess::Write | OpenAccess::Append => WRITE,
+            OpenAccess::ReadWrite | OpenAccess::ReadAppend => READ | WRITE,
             OpenAccess::Execute => SEARCH,
         };
         self.may(&inode, if how.truncate { mask | WRITE } else { mask })?;

@@ -50,16 +50,18 @@ impl Copied {
 
 /// What an inode's attributes are.
 pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
+    let blocks = inode.online_blocks + inode.offline_blocks + u64::from(inode.unwritten_blocks);
     Attr {
         ino,
         kind: inode.kind,
         permissions: inode.permissions,
+        protection: inode.protection,
         nlink: inode.nlink,
         uid: inode.uid,
         gid: inode.gid,
         rdev: inode.rdev,
         size: inode.size,
-        sectors: (inode.online_blocks + inode.offline_blocks) * (BLOCK_BYTES as u64 / 512),
+        sectors: blocks * (BLOCK_BYTES as u64 / 512),
         atime: inode.atime,
         mtime: inode.mtime,
         ctime: inode.ctime,

@@ -7,18 +7,21 @@
 //!
 //! What this module deliberately doesn't know: anything but names.
 
-use super::access::{SEARCH, WRITE};
+use super::access::{SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
 use super::read::Found;
 use super::{Pair, ROOT, Run, Stop, Walk};
 use crate::client::op::{OpError, RenameMode, Reply};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode, LINKS_MAX, Name};
-use crate::format::key::{IndexKind, Key};
+use crate::format::key::Key;
 use crate::lock::{LockName, Mode};
 
 /// What the mount excludes renames from: no inode.
 const RENAMES: Ino = Ino(0);
+
+/// What a whiteout is.
+const WHITEOUT: FileKind = FileKind::CharDevice;
 
 /// What is asked for.
 pub(super) struct Names<'n> {
@@ -36,6 +39,8 @@ struct Seen {
     target: Inode,
     moved: (Found, Inode),
     replaced: Option<(Found, Inode)>,
+    /// The number of the whiteout that is to be left.
+    whiteout: Option<Ino>,
 }
 
 fn is_directory(inode: &Inode) -> bool {
@@ -59,10 +64,12 @@ impl Run<'_, '_, '_, '_> {
                 }
                 None => None,
             };
+            let leaves = matches!(names.mode, RenameMode::Whiteout { .. });
+            let whiteout = leaves.then(|| self.new_ino(names.dir, WHITEOUT)).transpose()?;
             let known = self.task.pair;
             let moved = known.into_iter().flat_map(|pair| [Some(pair.ino), pair.other]).flatten();
-            let inodes = [names.dir, names.to_dir].into_iter().chain(moved);
-            let inodes: heapless::Vec<_, 4> = inodes.map(|ino| (ino, Mode::Write)).collect();
+            let inodes = [names.dir, names.to_dir].into_iter().chain(moved).chain(whiteout);
+            let inodes: heapless::Vec<_, 5> = inodes.map(|ino| (ino, Mode::Write)).collect();
             self.lock_only(&inodes)?;
             let Some((found, replaced)) = self.find_both(names)? else {
                 return Ok(Reply::Empty);
@@ -82,7 +89,7 @@ impl Run<'_, '_, '_, '_> {
                     }
                 }
             }
-            return self.rename_found(names, found, replaced);
+            return self.rename_found(names, found, replaced, whiteout);
         }
     }
 
@@ -122,13 +129,7 @@ impl Run<'_, '_, '_, '_> {
         self.may(&target, SEARCH)?;
         let replaced = self.entry(names.to_dir, names.to_name)?;
         let found = found.ok_or(OpError::NotFound)?;
-        match (names.mode, replaced) {
-            (RenameMode::NoReplace, Some(_)) => return Err(OpError::Exists.into()),
-            (RenameMode::Exchange, None) => return Err(OpError::NotFound.into()),
-            (RenameMode::Replace, _)
-            | (RenameMode::NoReplace, None)
-            | (RenameMode::Exchange, Some(_)) => {}
-        }
+        names.mode.check(replaced.is_some())?;
         let same = replaced.is_some_and(|replaced| replaced.ino == found.ino);
         Ok((!same).then_some((found, replaced)))
     }
@@ -138,6 +139,7 @@ impl Run<'_, '_, '_, '_> {
         names: &Names<'_>,
         found: Found,
         replaced: Option<Found>,
+        whiteout: Option<Ino>,
     ) -> Result<Reply, Stop> {
         let source = self.directory(names.dir)?;
         let target = self.directory(names.to_dir)?;
@@ -146,7 +148,7 @@ impl Run<'_, '_, '_, '_> {
             Some(other) => Some((other, self.find_inode(other.ino)?.ok_or(OpError::Io)?)),
             None => None,
         };
-        let seen = Seen { source, target, moved: (found, moved), replaced };
+        let seen = Seen { source, target, moved: (found, moved), replaced, whiteout };
         self.check_rename(names, &seen)?;
         self.apply_rename(names, &seen)
     }
@@ -156,6 +158,7 @@ impl Run<'_, '_, '_, '_> {
         let moves_directory = is_directory(moved);
         let exchange = names.mode == RenameMode::Exchange;
         self.may_remove(&seen.source, moved, moves_directory)?;
+        may_add(&seen.target)?;
         match &seen.replaced {
             None if seen.target.nlink == 0 => return Err(OpError::NotFound.into()),
             None => self.may(&seen.target, WRITE | SEARCH)?,
@@ -186,6 +189,18 @@ impl Run<'_, '_, '_, '_> {
                 Err(OpError::NotEmpty.into())
             }
             Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Holds the regions of the indices that a rename writes to. `last` loses its last name.
+    fn lock_renamed(&mut self, seen: &Seen, last: Option<Ino>) -> Result<(), Stop> {
+        let replaced = seen.replaced.as_ref().map(|(_, inode)| inode);
+        let old = [&seen.target, &seen.moved.1, &seen.source].into_iter().chain(replaced);
+        let all = old.map(Some).chain(seen.whiteout.map(|_| None));
+        let all: heapless::Vec<_, 5> = all.map(|inode| (inode, false)).collect();
+        match last {
+            Some(last) => self.lock_with_orphan(&all, last),
+            None => self.lock_indices(&all),
         }
     }
 
@@ -221,19 +236,18 @@ impl Run<'_, '_, '_, '_> {
                 target.nlink = target.nlink.checked_sub(1).ok_or(OpError::Io)?;
                 source.nlink += 1;
             }
+        } else if let Some(ino) = seen.whiteout {
+            let (_, gid) = self.inherit(from, WHITEOUT, 0, 0)?;
+            self.create_inode(ino, Inode { nlink: 1, gid, ..self.blank(WHITEOUT) });
+            let whiteout = Found { ino, kind: WHITEOUT, ..*found };
+            self.repoint_entry(names.dir, from, names.name, found, &whiteout);
         } else {
             self.drop_entry(names.dir, from, names.name, found)?;
         }
-        let olds = [Some(&seen.target), Some(inode)];
-        let more = [seen.replaced.as_ref().map(|(_, inode)| inode), (!one).then_some(&seen.source)];
-        let olds: heapless::Vec<_, 4> =
-            olds.into_iter().chain(more).flatten().map(|inode| (Some(inode), false)).collect();
-        let mut wanted = self.indices(&olds);
+        self.lock_renamed(seen, last)?;
         if let Some(last) = last {
-            want(&mut wanted, LockName::index(IndexKind::Orphan, last.0), Mode::WriteOnly);
             self.fs.changes.create_blind(Key::orphan(last));
         }
-        self.lock(wanted)?;
         self.rewrite_inode(names.to_dir, &seen.target, target, false);
         if !one {
             self.rewrite_inode(names.dir, &seen.source, source, false);
@@ -243,6 +257,10 @@ impl Run<'_, '_, '_, '_> {
             self.rewrite_inode(gone.ino, old, *new, false);
         }
         self.apply()?;
+        if seen.whiteout.is_some() {
+            self.cx.inos.take(names.dir, false);
+            self.task.needs_since = None;
+        }
         // The kernel moves what it knows of the name along with it.
         let (from, to) = (LockName::inode(names.dir), LockName::inode(names.to_dir));
         self.cx.locks.believe_moved(self.cx.now, &from, &to);

@@ -2,6 +2,7 @@
 //!
 //! What this module deliberately doesn't know: bytes.
 
+use super::access::{may_add, may_alter};
 use super::data::BLOCK;
 use super::map::{Change, Patch};
 use super::{Run, Stage, Stop, Wait};
@@ -30,6 +31,12 @@ impl Run<'_, '_, '_, '_> {
         if len == 0 {
             return Err(OpError::Invalid.into());
         }
+        match mode {
+            FallocateMode::Allocate | FallocateMode::AllocateKeepSize => may_add(&inode)?,
+            FallocateMode::PunchHole | FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
+                may_alter(&inode)?
+            }
+        }
         if inode.offline_blocks > 0 {
             return Err(OpError::NotSupported.into());
         }
@@ -43,6 +50,10 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
+        if self.fs.acls && inode.unwritten_blocks == 0 {
+            // What writes have reserved ahead isn't counted, and would stand in for what is.
+            self.give_back(ino)?;
+        }
         // What covers the last block up to the end of the file covers it wholly.
         let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
         let inner = (FileBlock(at.div_ceil(BLOCK)), (upto / BLOCK).checked_sub(1).map(FileBlock));
@@ -174,8 +185,9 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         loop {
             let inode = self.file(ino)?;
-            // A truncation, and a deletion, take everything.
-            if inode.preallocated || inode.truncating || inode.nlink == 0 {
+            // A truncation, and a deletion, take everything. What never had a name may yet get one.
+            let goes = inode.nlink == 0 && !self.fs.table.is_unnamed(ino);
+            if inode.preallocated || inode.truncating || goes {
                 return Ok(());
             }
             let first = FileBlock(inode.size.div_ceil(BLOCK));
@@ -189,6 +201,7 @@ impl Run<'_, '_, '_, '_> {
             }
             self.fs.changes.clear();
             self.put_patch(ino, &patch);
+            self.put_unwritten(ino, &inode, &patch);
             self.apply()?;
             for run in &patch.freed {
                 self.cx.blocks.put_back(*run);

@@ -7,7 +7,7 @@
 //! What this module deliberately doesn't know: what an attribute means. Access control lists have a
 //! [module](super::acls) of their own.
 
-use super::access::{READ, STICKY, WRITE};
+use super::access::{READ, STICKY, WRITE, may_add, may_alter};
 use super::{Run, Stop};
 use crate::client::acl::AclKind;
 use crate::client::op::{OpError, Reply, VALUE_BYTES_MAX, XattrMode};
@@ -48,6 +48,9 @@ impl Run<'_, '_, '_, '_> {
         name: XattrName<'_>,
         mask: u8,
     ) -> Result<(), Stop> {
+        if mask == WRITE {
+            may_alter(inode)?;
+        }
         let hidden = if mask == WRITE { OpError::NotPermitted } else { OpError::NoData };
         let allowed = |allowed: bool| if allowed { Ok(()) } else { Err(Stop::Fail(hidden)) };
         let bytes = name.bytes();
@@ -194,6 +197,7 @@ impl Run<'_, '_, '_, '_> {
     pub(super) fn removexattr(&mut self, ino: Ino, name: XattrName<'_>) -> Result<Reply, Stop> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
+        may_add(&inode)?;
         // A kernel asks for this in the name of whoever changes the file; others it refuses.
         if name.bytes() != CAPABILITY {
             self.check_xattr(&inode, name, WRITE)?;

@@ -106,6 +106,7 @@ impl Mount<'_> {
         if let Ok(list) = FileLockList::new(&records) {
             let sent = self.way.session.request(&ClientRequest::FileLocks(list));
             assert!(sent.is_ok(), "room was looked for");
+            self.counters.file_lock_messages += 1;
         }
     }
 }

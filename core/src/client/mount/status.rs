@@ -44,6 +44,8 @@ pub struct Counters {
     pub violations: u64,
     /// Messages about locks sent.
     pub lock_messages: u64,
+    /// Messages about what programs lock, sent.
+    pub file_lock_messages: u64,
     /// Transactions sent.
     pub transactions: u64,
     /// Loan requests sent.

@@ -1,7 +1,7 @@
 //! What operations are told, beside names and numbers.
 
 use super::OpError;
-use crate::format::item::{FileKind, Time};
+use crate::format::item::{FileKind, Protection, Time};
 
 /// Which attributes change. Who may: permissions, and times to a value, the owner; times to now,
 /// also who may write; the group, the owner, to a group of his; the owner, only user 0
@@ -23,6 +23,9 @@ pub struct SetAttr {
     pub atime: Option<SetTime>,
     /// When its data were last changed.
     pub mtime: Option<SetTime>,
+    /// What nobody may do to it. Only user 0 changes that, and on a volume that can keep it
+    /// ([`NotSupported`](super::OpError::NotSupported)).
+    pub protection: Option<Protection>,
     /// Clear set-ID.
     pub clear_setid: bool,
 }
@@ -112,8 +115,20 @@ pub enum OpenAccess {
     Write,
     /// Both.
     ReadWrite,
+    /// Writing at its end.
+    Append,
+    /// That, and reading.
+    ReadAppend,
     /// Being executed: needs that permission only.
     Execute,
+}
+
+impl OpenAccess {
+    /// Whether data are written through it.
+    #[must_use]
+    pub const fn writes(self) -> bool {
+        !matches!(self, OpenAccess::Read | OpenAccess::Execute)
+    }
 }
 
 /// Where a write goes.
@@ -138,6 +153,28 @@ pub enum RenameMode {
     NoReplace,
     /// Exchange the two, which both must exist. May be [`Invalid`](super::OpError::Invalid).
     Exchange,
+    /// Leave a whiteout under the old name: a new character device of number 0 without permissions,
+    /// by which overlayfs hides what a lower layer has there.
+    Whiteout {
+        /// Otherwise as [`Replace`](Self::Replace), and not as [`NoReplace`](Self::NoReplace).
+        replace: bool,
+    },
+}
+
+impl RenameMode {
+    /// Whether it can be done, given whether something has the new name.
+    pub fn check(self, exists: bool) -> Result<(), OpError> {
+        match self {
+            RenameMode::NoReplace | RenameMode::Whiteout { replace: false } if exists => {
+                Err(OpError::Exists)
+            }
+            RenameMode::Exchange if !exists => Err(OpError::NotFound),
+            RenameMode::Replace
+            | RenameMode::NoReplace
+            | RenameMode::Exchange
+            | RenameMode::Whiteout { .. } => Ok(()),
+        }
+    }
 }
 
 /// What [`Op::Fallocate`](super::Op::Fallocate) does.

@@ -22,6 +22,9 @@ pub struct Caller {
     /// The platform vouches that the caller may do with what belongs to this user and this group
     /// all that user 0 may.
     pub vouched: Option<(u32, u32)>,
+    /// The caller may see owners through a map that only the platform knows, which has therefore
+    /// checked what only an owner may, too.
+    pub mapped: bool,
 }
 
 impl Caller {
@@ -35,13 +38,22 @@ impl Caller {
             groups: Groups { known: Vec::new() },
             checked: false,
             vouched: None,
+            mapped: false,
         }
     }
 
     /// The same of a caller whom the platform has checked.
     #[must_use]
     pub const fn checked(uid: u32, gid: u32, pid: u32) -> Caller {
-        Caller { uid, gid, pid, groups: Groups { known: Vec::new() }, checked: true, vouched: None }
+        Caller {
+            uid,
+            gid,
+            pid,
+            groups: Groups { known: Vec::new() },
+            checked: true,
+            vouched: None,
+            mapped: false,
+        }
     }
 
     /// Whether the group is one of the caller's; [`None`] while that must be asked.

@@ -9,7 +9,7 @@
 //! What this module deliberately doesn't know: how a kernel wants it.
 
 use super::Attr;
-use crate::format::item::{FileKind, Time};
+use crate::format::item::{FileKind, Protection, Time};
 use crate::format::{Ino, item::NAME_BYTES_MAX};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -67,7 +67,9 @@ struct Attributes {
     gid: [u8; 4],
     rdev: [u8; 4],
     permissions: [u8; 2],
-    reserved: [[u8; 23]; 2],
+    immutable: u8,
+    append_only: u8,
+    reserved: [[u8; 22]; 2],
 }
 
 const _: () = assert!(size_of::<Attributes>() == PLUS_BYTES - PLAIN_BYTES);
@@ -85,6 +87,8 @@ impl Attributes {
             gid: attr.gid.to_ne_bytes(),
             rdev: attr.rdev.to_ne_bytes(),
             permissions: attr.permissions.to_ne_bytes(),
+            immutable: attr.protection.immutable.into(),
+            append_only: attr.protection.append_only.into(),
             reserved: Default::default(),
         }
     }
@@ -98,6 +102,10 @@ impl Attributes {
             ino,
             kind,
             permissions: u16::from_ne_bytes(self.permissions),
+            protection: Protection {
+                immutable: self.immutable != 0,
+                append_only: self.append_only != 0,
+            },
             nlink: u32::from_ne_bytes(self.nlink),
             uid: u32::from_ne_bytes(self.uid),
             gid: u32::from_ne_bytes(self.gid),

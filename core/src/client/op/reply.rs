@@ -3,7 +3,7 @@
 use super::Handle;
 use crate::file_locks::FileLock;
 use crate::format::Ino;
-use crate::format::item::{FileKind, NameError, Time};
+use crate::format::item::{FileKind, NameError, Protection, Time};
 
 /// How an operation succeeded. Each says which reply it gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub struct Attr {
     pub kind: FileKind,
     /// The low 12 bits of the mode.
     pub permissions: u16,
+    /// What nobody may do to it.
+    pub protection: Protection,
     /// How many names it has.
     pub nlink: u32,
     /// Owner.

@@ -1,7 +1,7 @@
 //! Requests, replies and the packing of directory entries.
 
 use super::*;
-use crate::format::item::FileKind;
+use crate::format::item::{FileKind, Protection};
 use proptest::prelude::*;
 extern crate std;
 use std::vec::Vec as StdVec;
@@ -32,6 +32,7 @@ prop_compose! {
             rdev: words.3,
             size: numbers.1,
             sectors: numbers.2,
+protection: Protection { immutable: words.0 % 2 == 1, append_only: words.1 % 2 == 1 },
             atime: times.0,
             mtime: times.1,
             ctime: times.2,

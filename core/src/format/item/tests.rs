@@ -25,6 +25,8 @@ fn inodes() -> impl Strategy<Value = Inode> {
             permissions: ids.0,
             truncating: ids.1.0,
             preallocated: ids.1.1,
+            protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
+            unwritten_blocks: blocks as u32,
             size: match kind {
                 FileKind::Symlink => numbers.0 % SYMLINK_BYTES_MAX + 1,
                 _ => numbers.0 >> 1,
@@ -180,6 +182,8 @@ fn sample() -> Inode {
         permissions: 0o644,
         truncating: true,
         preallocated: false,
+        protection: Protection::NONE,
+        unwritten_blocks: 0,
         size: 0x0102_0304,
         meta_seq: Seq(5),
         data_seq: Seq(6),
@@ -207,8 +211,8 @@ fn every_broken_value_has_its_name() {
         Inode::parse(record.as_bytes())
     };
     assert_eq!(inode(|record| record.version = 2.into()), Err(Corruption::Value));
-    assert_eq!(inode(|record| record.flags = 4.into()), Err(Corruption::Value));
-    assert_eq!(inode(|record| record.reserved_2[3] = 1), Err(Corruption::Reserved));
+    assert_eq!(inode(|record| record.flags = 16.into()), Err(Corruption::Value));
+    assert_eq!(inode(|record| record.reserved[1] = 1), Err(Corruption::Reserved));
     assert_eq!(inode(|record| record.mode = 0o644.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mode = (1 << 16 | 0o100_644).into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.size = (1 << 63).into()), Err(Corruption::Value));

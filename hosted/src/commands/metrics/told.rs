@@ -98,6 +98,14 @@ impl Told {
                 labels.iter().map(|(labels, value)| (&labels[..], *value)).collect();
             page.counter(family, help, &samples);
         }
+        for (_, name, value) in groups.iter().filter(|(of, ..)| *of == "file_locks") {
+            let (family, help) = match *name {
+                "held" => ("outrider_mount_file_locks_held", "Locks that programs hold"),
+                "awaited" => ("outrider_mount_file_locks_awaited", "Locks that programs wait for"),
+                _ => continue,
+            };
+            page.gauge(family, help, &[(&[], *value)]);
+        }
         let took = self.latencies.lines().filter_map(|line| {
             let mut words = line.split(' ');
             let operation = words.next()?;

@@ -1,10 +1,10 @@
 //! Answers what the core isn't asked: attributes by which a mount tells of itself.
 
-use super::{Core, CoreHandle, FrontEnd};
+use super::{Core, CoreHandle, FrontEnd, What, locked};
 use crate::fuse::Buffer;
 use crate::mount::report::{
-    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, SNAPSHOT_XATTR,
-    STATFS_XATTR, report_file_locks, report_locks,
+    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, Locking, PID_XATTR,
+    READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR, report_file_locks, report_locks,
 };
 use crate::mounts::READABLE;
 use outrider_core::client::fs::ROOT;
@@ -24,6 +24,10 @@ impl<H: CoreHandle> FrontEnd<H> {
             // A server would have given it a number before anybody could ask.
             let is_alone = self.core.with(|core, _| core.facts().client.is_none());
             return Some(Ok(vec![if is_alone { b'1' } else { b'0' }]));
+        }
+        if name == READ_ONLY_XATTR {
+            let read_only = self.core.with(|core, _| core.facts().read_only);
+            return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
         }
         let skip = |list| name.strip_prefix(list)?.parse().ok();
         let (locks, file_locks) = (skip(LOCKS_XATTR), skip(FILE_LOCKS_XATTR));
@@ -51,7 +55,10 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// The text of [`COUNTERS_XATTR`].
     pub fn counters(&self) -> String {
         let (state, counters) = self.core.with(|core, _| (core.state(), core.counters()));
-        self.tally.report(state, &counters)
+        let held = self.core.with(|core, _| core.file_locks().len());
+        let awaited =
+            locked(&self.pending).values().filter(|it| matches!(it.what, What::Lock)).count();
+        self.tally.report(state, &counters, Locking { held, awaited })
     }
 
     /// The text of [`LATENCIES_XATTR`].

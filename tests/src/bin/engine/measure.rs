@@ -546,6 +546,7 @@ const SAME: SetAttr = SetAttr {
     size: None,
     atime: None,
     mtime: None,
+    protection: None,
     clear_setid: false,
 };
 

@@ -8,7 +8,7 @@ use outrider_core::client::op::{
     Attr, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::format::Ino;
-use outrider_core::format::item::{FileKind, Time};
+use outrider_core::format::item::{FileKind, Protection, Time};
 
 const DIR: Ino = Ino(77);
 const FILE: Ino = Ino(1000);
@@ -33,6 +33,7 @@ fn file(size: u64, changed: i64) -> Attr {
         rdev: 0,
         size,
         sectors: 8,
+        protection: Protection::NONE,
         atime: at(2),
         mtime: at(changed),
         ctime: at(changed),

@@ -1,0 +1,33 @@
+//! What programs are told when a mount's process dies, and how it comes back.
+//!
+//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::process::{Process, is_linux_at_least, program, until};
+use crate::volume::Volume;
+use std::fs::{self, File};
+use std::process::Command;
+
+#[test]
+fn who_waits_in_a_mount_that_dies_is_not_connected_and_the_next_takes_its_place() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut dying, at) = volume.mount("at");
+    let held = File::create(at.join("file")).unwrap();
+    held.sync_all().unwrap();
+    held.lock().unwrap();
+    let mut flock = Command::new("flock");
+    let mut waiter = Process::start(flock.env("LC_ALL", "C").arg(at.join("file")).arg("true"));
+    until("it waits", || {
+        let told = Command::new(program()).arg("counters").arg(&at).output().unwrap().stdout;
+        String::from_utf8(told).unwrap().contains("file_locks.awaited 1").then_some(())
+    });
+    dying.process.kill();
+    let said = waiter.hear("flock");
+    assert!(said.contains("not connected") || !is_linux_at_least([6, 9]), "{said}");
+    let (again, _) = volume.mount("at");
+    File::open(at.join("file")).unwrap().lock().unwrap();
+    again.stop();
+    assert_eq!(fs::read_dir(&at).unwrap().count(), 0, "nothing is mounted there");
+    server.stop();
+}
