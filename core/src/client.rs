@@ -12,4 +12,5 @@ pub mod loans;
 pub mod mount;
 pub mod op;
 pub mod reader;
+mod run_blocks;
 pub mod transaction;

@@ -77,12 +77,12 @@
 //! What this module deliberately doesn't know: the network, and when one is due.
 
 use super::budget::DirtyBudget;
-use super::items::{self, Generation, ItemCache};
+use super::items::{self, Copied, Generation, ItemCache};
 use super::loans::{Loans, Piece, is_decided};
+use super::run_blocks::{RunBlocks, TAG_WRITES};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::Volume;
-use crate::format::key::KeyBytes;
-use crate::format::run::{self, SEGMENT_BLOCKS};
+use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{
@@ -90,15 +90,12 @@ use crate::format::wire::message::{
     TransactionDone, USED_MAX,
 };
 use crate::format::{Block, CommitNo, Seq};
-use crate::lsm::build::{BuildSpace, FILTER_BLOCKS_MAX, Refused, RunBuilder};
+use crate::lsm::build::{BuildSpace, FILTER_BLOCKS_MAX, RunBuilder};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use blocks::{Blocks, TAG_WRITES};
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
-use zerocopy::{FromBytes, FromZeros};
-
-mod blocks;
+use zerocopy::FromZeros;
 
 /// The flush.
 const TAG_FLUSH: Tag = Tag(0);
@@ -194,7 +191,7 @@ pub struct Transactions<'m> {
     /// The run being built, in the first of the pieces.
     builder: Option<RunBuilder<'m>>,
     pieces: Vec<Piece, RUNS_MAX>,
-    blocks: Blocks<'m>,
+    blocks: RunBlocks<'m>,
     flushes_failed: u8,
     /// Some of what was written may be lost.
     doubted: bool,
@@ -242,7 +239,7 @@ impl<'m> Transactions<'m> {
             space: Some(BuildSpace::carve(arena)?),
             builder: None,
             pieces: Vec::new(),
-            blocks: Blocks::carve(arena, limits.memory_blocks())?,
+            blocks: RunBlocks::carve(arena, limits.memory_blocks())?,
             flushes_failed: 0,
             doubted: false,
             runs: arena.slice(RUNS_MAX as u32, |_| RunRecord::new_zeroed())?,
@@ -381,11 +378,7 @@ impl<'m> Transactions<'m> {
                 self.phase = Phase::Writing;
                 return More::No;
             };
-            let mut buffer = [0; items::VALUE_BYTES_MAX];
-            let value = item.value.map(|value| &*value.copy_to(&mut buffer));
-            let value = value.map_or(run::Value::Tombstone, run::Value::Bytes);
-            let key = KeyBytes::read_from_bytes(&item.key).expect("as many bytes");
-            self.push(loans, &key, &value);
+            self.push(loans, &item);
             self.counters.items += 1;
             items.advance_snapshot();
         }
@@ -393,7 +386,7 @@ impl<'m> Transactions<'m> {
     }
 
     /// Appends an item to the run being built, or to the next one if that is full.
-    fn push(&mut self, loans: &mut Loans<'_>, key: &KeyBytes, value: &run::Value<'_>) {
+    fn push(&mut self, loans: &mut Loans<'_>, item: &Copied<'_>) {
         loop {
             let builder = match &mut self.builder {
                 Some(builder) => builder,
@@ -402,15 +395,10 @@ impl<'m> Transactions<'m> {
                     self.builder.insert(builder)
                 }
             };
-            match builder.push(key, value) {
-                Ok(()) => return,
-                Err(Refused::Block) => {
-                    if let Some(sealed) = builder.turn(self.blocks.take()) {
-                        self.blocks.keep(sealed);
-                    }
-                }
-                Err(Refused::Full) => self.close_run(loans),
+            if self.blocks.push(builder, item) {
+                return;
             }
+            self.close_run(loans);
         }
     }
 
@@ -427,18 +415,8 @@ impl<'m> Transactions<'m> {
 
     /// Ends the run being built, if there is one.
     fn close_run(&mut self, loans: &mut Loans<'_>) {
-        let Some(mut builder) = self.builder.take() else { return };
-        loop {
-            let (sealed, unused) = builder.finish(self.blocks.take());
-            if let Some(block) = unused {
-                self.blocks.put(block);
-            }
-            match sealed {
-                Some(sealed) => self.blocks.keep(sealed),
-                None => break,
-            }
-        }
-        let (entry, space) = builder.entry();
+        let Some(builder) = self.builder.take() else { return };
+        let (entry, space) = self.blocks.finish(builder);
         self.space = Some(space);
         let piece = self.pieces.remove(0);
         loans.forfeit(&piece, entry.blocks() as u32, true);

@@ -1,11 +1,17 @@
-//! The blocks of a transaction's runs: in memory until all of them are on the device.
+//! The blocks of runs that a mount makes of its items: in memory until all are on the device.
 //!
-//! What this module deliberately doesn't know: what is in them, and whether the device keeps them.
+//! What this module deliberately doesn't know: which items they are, and whether the device keeps
+//! them.
 
+use super::items::{self, Copied};
 use crate::arena::{Arena, ArenaFull};
+use crate::format::key::KeyBytes;
+use crate::format::records::ManifestEntry;
+use crate::format::run::Value;
 use crate::format::{Block, BlockNo};
-use crate::lsm::build::Sealed;
+use crate::lsm::build::{BuildSpace, Refused, RunBuilder, Sealed};
 use outrider_hal::{BlockOp, BlockRequest, Tag};
+use zerocopy::transmute;
 
 /// The tag of the first block's write. The others follow.
 pub(super) const TAG_WRITES: u64 = 1;
@@ -29,8 +35,8 @@ struct Slot<'m> {
     failures: u8,
 }
 
-/// The blocks of a transaction's runs, and the memory for them.
-pub(super) struct Blocks<'m> {
+/// The blocks of some runs, and the memory for them.
+pub(super) struct RunBlocks<'m> {
     /// Those that are not in use: the first so many.
     spare: &'m mut [Option<&'m mut Block>],
     spare_len: usize,
@@ -43,14 +49,14 @@ pub(super) struct Blocks<'m> {
     pub(super) in_flight: u32,
 }
 
-impl<'m> Blocks<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Blocks<'m>, ArenaFull> {
+impl<'m> RunBlocks<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<RunBlocks<'m>, ArenaFull> {
         let mut blocks = arena.slice(count, |_| Block::ZERO)?.iter_mut();
         let spare = arena.slice(count, |_| blocks.next())?;
         let empty = |_| Slot { blkno: BlockNo(0), block: None, state: State::Waiting, failures: 0 };
         let slots = arena.slice(count, empty)?;
         let spare_len = spare.len();
-        Ok(Blocks { spare, spare_len, slots, len: 0, next: 0, written: 0, in_flight: 0 })
+        Ok(RunBlocks { spare, spare_len, slots, len: 0, next: 0, written: 0, in_flight: 0 })
     }
 
     pub(super) fn take(&mut self) -> &'m mut Block {
@@ -59,12 +65,48 @@ impl<'m> Blocks<'m> {
         self.spare[last].take().expect("the first so many are there")
     }
 
-    pub(super) fn put(&mut self, block: &'m mut Block) {
+    fn put(&mut self, block: &'m mut Block) {
         self.spare[self.spare_len] = Some(block);
         self.spare_len += 1;
     }
 
-    pub(super) fn keep(&mut self, sealed: Sealed<'m>) {
+    /// Appends an item to a run. False: the run is full.
+    pub(super) fn push(&mut self, builder: &mut RunBuilder<'m>, item: &Copied<'_>) -> bool {
+        let mut buffer = [0; items::VALUE_BYTES_MAX];
+        let value = item.value.map(|value| &*value.copy_to(&mut buffer));
+        let value = value.map_or(Value::Tombstone, Value::Bytes);
+        let key: KeyBytes = transmute!(item.key);
+        loop {
+            match builder.push(&key, &value) {
+                Ok(()) => return true,
+                Err(Refused::Full) => return false,
+                Err(Refused::Block) => {
+                    if let Some(sealed) = builder.turn(self.take()) {
+                        self.keep(sealed);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Ends a run: what the manifest is to say of it, and the memory for building the next.
+    pub(super) fn finish(
+        &mut self,
+        mut builder: RunBuilder<'m>,
+    ) -> (ManifestEntry, BuildSpace<'m>) {
+        loop {
+            let (sealed, unused) = builder.finish(self.take());
+            if let Some(block) = unused {
+                self.put(block);
+            }
+            match sealed {
+                Some(sealed) => self.keep(sealed),
+                None => return builder.entry(),
+            }
+        }
+    }
+
+    fn keep(&mut self, sealed: Sealed<'m>) {
         let Sealed { blkno, block } = sealed;
         let slot = Slot { blkno, block: Some(block), state: State::Waiting, failures: 0 };
         self.slots[self.len] = slot;
