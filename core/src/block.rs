@@ -408,7 +408,9 @@ impl<'m> Cache<'m> {
             Magic::RunItems => Items::open(block, volume, &of_run).map(drop),
             Magic::RunIndex => Index::open(block, volume, &of_run).map(drop),
             Magic::RunFilter => Filter::open(block, volume, &of_run).map(drop),
-            Magic::Super | Magic::Quorum | Magic::Root => open(block, volume, &promise),
+            Magic::Super | Magic::Quorum | Magic::Root | Magic::JournalEntry | Magic::Bulletin => {
+                open(block, volume, &promise)
+            }
         }
     }
 

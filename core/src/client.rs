@@ -8,6 +8,7 @@ pub mod budget;
 pub mod compact;
 pub mod fs;
 pub mod items;
+pub mod journal;
 pub mod loans;
 pub mod mount;
 pub mod op;

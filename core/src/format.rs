@@ -21,6 +21,7 @@ pub mod extent;
 pub mod extents;
 pub mod id;
 pub mod item;
+pub mod journal;
 pub mod key;
 pub mod layout;
 pub mod marker;

@@ -74,6 +74,44 @@ mutants! {
     ChecksumSkipped,
     /// A mount tells the server of a transaction whose blocks it has not flushed.
     TransactionBeforeFlush,
+    /// An entry is written before its run and the data of its files are flushed.
+    EntryBeforeFlush,
+    /// An fsync is answered before its entry is flushed.
+    LoggedBeforeFlush,
+    /// An entry is written over the one before it.
+    EntryInPlace,
+    /// An entry is written on top of a transaction that is neither recorded nor logged.
+    EntryWithoutBase,
+    /// An fdatasync doesn't wait for what a write has changed of a file's size and extents.
+    DataSyncedWithoutSize,
+    /// A mount answers an fsync although the bulletin has changed.
+    BulletinIgnored,
+    /// A lock is given back when what was changed under it is only in the journal.
+    LoggedFreesLock,
+    /// Entries are written over whose transaction isn't answered.
+    JournalReusedEarly,
+    /// Blocks that an entry names as used may go back to the server.
+    LoggedBlocksGivenBack,
+    /// An item that only the journal has is deleted without a tombstone.
+    LoggedTombstoneDropped,
+    /// A leader reads the journal of a mount that may be alive, without a bulletin.
+    ReplayWithoutBulletin,
+    /// Entries are recorded of a client whose record doesn't say that it is evicted.
+    ReplayBeforeMark,
+    /// A journal ends unread.
+    ReplaySkipped,
+    /// Entries stay valid when their transaction is recorded.
+    ReplayedTwice,
+    /// An evicted client's transaction ends before its journal is replayed.
+    SeqClosedAtMark,
+    /// A new leader gives an evicted client's locks away before its journal is replayed.
+    LocksBeforeReplay,
+    /// A block of a journal that can't be read counts as empty.
+    ReadErrorEndsJournal,
+    /// An entry is taken for a client's whatever its nonce.
+    ForeignEntryTaken,
+    /// A frozen volume is read without what its journals hold.
+    FrozenWithoutJournals,
     /// A mount goes on answering when its lease is over.
     AnswerAfterLease,
     /// A mount takes the end of its lease for its eviction.

@@ -38,6 +38,7 @@
 //!
 //! What this module deliberately doesn't know: sockets, the device, and the clock.
 
+mod bulletin;
 mod cards;
 mod config;
 mod counters;
@@ -60,6 +61,7 @@ mod namesakes;
 mod orphans;
 mod readers;
 mod recall;
+mod replays;
 mod reports;
 mod request;
 mod run;
@@ -82,6 +84,7 @@ use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::store::Store;
+use bulletin::Bulletins;
 use events::Events;
 use heapless::Deque;
 use knocks::Knocks;
@@ -119,6 +122,7 @@ pub struct Server<'m> {
     office: Office<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
+    bulletins: Bulletins<'m>,
     scratch: Option<&'m mut Scratch>,
     actions: Deque<Action<'m>, ACTIONS>,
     /// Connections that had to make room.
@@ -181,6 +185,7 @@ impl<'m> Server<'m> {
             office: Office::carve(arena, limits, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
+            bulletins: Bulletins::carve(arena)?,
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             actions: Deque::new(),
             closes: Deque::new(),

@@ -7,7 +7,7 @@
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
-    block, btree, extent, item, key, quorum, records, root, run, super_block,
+    block, btree, extent, item, journal, key, quorum, records, root, run, super_block,
 };
 use std::fmt::Write as _;
 
@@ -106,6 +106,11 @@ structures! { items:
     run::RunItemHeader,
 }
 
+structures! { journals:
+    journal::EntryHeader,
+    journal::Bulletin,
+}
+
 structures! { conversation:
     wire::RecordHeader,
     wire::FrameHeader,
@@ -131,6 +136,7 @@ fn the_documents_say_what_the_structures_are() {
     check("format.md", |document| sections(&fixed_blocks(), document));
     check("format-trees.md", |document| sections(&trees(), document));
     check("format-items.md", |document| sections(&items(), document));
+    check("format-journal.md", |document| sections(&journals(), document));
     check("wire.md", |document| {
         let mut all = sections(&conversation(), document);
         all.push(table("ErrorCode", ERRORS, document, errors));

@@ -13,6 +13,7 @@ mod findings;
 mod hold;
 mod ino_path;
 mod items;
+mod journals;
 mod locks;
 mod metrics;
 mod mkfs;

@@ -126,7 +126,7 @@ class Volume:
         demand(data[32:48] == b"Outrider volume\n", "no signature")
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
-        demand(incompat & ~1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x11 == 0, f"unknown features {incompat:#x}")
         crc_seed, reserved = struct.unpack_from("<II", data, 160)
         demand(reserved == 0 and not any(data[416:]), "super: reserved bytes")
         demand(16384 <= blocks <= 1 << 52 and blocks <= self.device_blocks, "super: blocks")

@@ -525,6 +525,14 @@ impl Disk {
         self.dead_paths.extend(hosts);
     }
 
+    /// Reads of this block fail until it is written; or they work again.
+    pub fn make_unreadable(&mut self, blkno: BlockNo, is_so: bool) {
+        match is_so {
+            true => self.bad.insert(blkno.0),
+            false => self.bad.remove(&blkno.0),
+        };
+    }
+
     /// From now on every request of the host fails, until its node is restarted.
     pub fn kill_path(&mut self, now: Time, host: HostId, trace: &mut Trace) {
         trace.note(now, Some(host), &Note::PathDead);

@@ -64,6 +64,8 @@
 //! * [`Mutant::GivenBackUnwritten`]: it takes a write that is given up just then. A test of the
 //!   core shows what would be given back.
 //! * [`Mutant::TransactionBeforeFlush`]: a cut of power at every write of small workloads shows it.
+//! * The mistakes of journals that have no seeds: each needs a death within the second in which
+//!   only the journal has a change, and something else on top of it.
 //!
 //! # Invariants
 //!
@@ -72,7 +74,7 @@
 //! What this module deliberately doesn't know: how a mistake is made. That is said where the right
 //! decision is taken, in the core.
 
-use crate::scenario::stories::{self, Story};
+use crate::scenario::stories::{self, Story, journals};
 use crate::scenario::{Scenario, mount, readers, register, server, storm};
 use outrider_core::mutant::Mutant;
 
@@ -217,6 +219,29 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::ChecksumSkipped => (None, Told::Test("a_skipped_checksum_is_noticed")),
         Mutant::NamesakeProvesGone => {
             (None, Told::Test("a_copy_taken_for_a_later_boot_is_noticed"))
+        }
+        Mutant::EntryBeforeFlush
+        | Mutant::LoggedBeforeFlush
+        | Mutant::EntryInPlace
+        | Mutant::FrozenWithoutJournals => (None, Told::Test("mistakes_with_entries_are_noticed")),
+        Mutant::ForeignEntryTaken => (None, Told::Core("entries_of_other_mounts_are_none")),
+        Mutant::ReplaySkipped => {
+            (Some((&mount::SCENARIO, 60)), Told::Story(journals::DIES_IN_FSYNC))
+        }
+        Mutant::LoggedFreesLock => {
+            (Some((&mount::SCENARIO, 20)), Told::Story(journals::HANDED_OVER))
+        }
+        Mutant::ReplayedTwice => (None, Told::Story(journals::HANDED_OVER)),
+        Mutant::EntryWithoutBase => (None, Told::Story(journals::FLUSH_FAILS)),
+        Mutant::DataSyncedWithoutSize => (None, Told::Story(journals::POWER_LOST)),
+        Mutant::BulletinIgnored => (None, Told::Story(journals::EVICTED_UNAWARE)),
+        Mutant::ReplayWithoutBulletin => (None, Told::Story(journals::FALSE_WORD)),
+        Mutant::JournalReusedEarly => (None, Told::Story(journals::SYNCED_WITHOUT_SERVER)),
+        Mutant::LoggedBlocksGivenBack => (None, Told::Story(journals::LOGGED_AND_RECALLED)),
+        Mutant::LoggedTombstoneDropped => (None, Told::Story(journals::LOGGED_AND_DELETED)),
+        Mutant::ReplayBeforeMark => (None, Told::Story(journals::DIES_IN_REPLAY)),
+        Mutant::SeqClosedAtMark | Mutant::LocksBeforeReplay | Mutant::ReadErrorEndsJournal => {
+            (None, Told::Story(journals::UNREADABLE))
         }
         Mutant::TransactionBeforeFlush => (None, Told::Test("forgotten_flushes_are_noticed")),
     };

@@ -12,7 +12,7 @@
 use crate::rng::{Chance, Rng};
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::client::fs::{
-    self, Blocks, Context, Fs, HOLDS_MAX, Inos, ROOT, Step, Task, Wait, change_needs,
+    self, Blocks, Context, Fs, HOLDS_MAX, Inos, ROOT, Step, Synced, Task, Wait, change_needs,
 };
 use outrider_core::client::items::{self, Generation, ItemCache, Key, Range};
 use outrider_core::client::op::{
@@ -89,6 +89,7 @@ pub struct Ended {
 struct Transaction {
     generation: Generation,
     seq: Seq,
+    synced: Synced,
     items: Vec<(Key, Option<Vec<u8>>)>,
     freed: Vec<Extent>,
 }
@@ -104,7 +105,7 @@ pub struct Mount<'m> {
     pub fs: Fs<'m>,
     tasks: [Option<Running>; TASKS],
     seq: Seq,
-    durable: Seq,
+    synced: Synced,
     transaction: Option<Transaction>,
     wants_durable: bool,
     dropping: VecDeque<(outrider_core::lock::LockName, Mode)>,
@@ -237,7 +238,7 @@ impl<'m> Mount<'m> {
             fs: Fs::carve(arena, &limits, SECRET, false).expect("measured"),
             tasks: [const { None }; TASKS],
             seq: Seq(0),
-            durable: Seq(0),
+            synced: Synced::default(),
             transaction: None,
             wants_durable: false,
             dropping: VecDeque::new(),
@@ -259,7 +260,7 @@ impl<'m> Mount<'m> {
             class: Class::Ordinary,
             now,
             seq: self.seq,
-            durable: self.durable,
+            synced: self.synced,
             feed_seq: self.seq,
             write_errors: 0,
             volume,
@@ -487,9 +488,9 @@ impl<'m> World<'m> {
         }
         while mount.items.step(5) == outrider_core::node::More::Yes {}
         mount.wants_durable = false;
-        let seq = mount.seq;
+        let (seq, synced) = (mount.seq, Synced::whole(mount.items.edits()));
         let Ok(generation) = mount.items.begin_snapshot() else {
-            mount.durable = seq;
+            mount.synced = synced;
             self.next_seq += 1;
             mount.seq = Seq(self.next_seq);
             mount.locks.on_durable(self.now, seq);
@@ -503,7 +504,7 @@ impl<'m> World<'m> {
             mount.items.advance_snapshot();
         }
         let freed = mount.cut();
-        mount.transaction = Some(Transaction { generation, seq, items, freed });
+        mount.transaction = Some(Transaction { generation, seq, synced, items, freed });
         self.next_seq += self.rng.within(self.seq_steps.clone());
         mount.seq = Seq(self.next_seq);
     }
@@ -527,11 +528,12 @@ impl<'m> World<'m> {
         mount.blocks.used.on_durable();
         mount.blocks.freed.on_durable();
         mount.inos.used.on_durable();
-        mount.durable = transaction.seq;
+        mount.synced = transaction.synced;
         mount.locks.on_durable(self.now, transaction.seq);
         self.counts.transactions += 1;
         for running in mount.tasks.iter_mut().flatten() {
-            running.wait = running.wait.filter(|wait| *wait != Wait::Durable);
+            running.wait =
+                running.wait.filter(|wait| !matches!(wait, Wait::Durable | Wait::Synced { .. }));
         }
     }
 
@@ -659,7 +661,7 @@ impl<'m> World<'m> {
             | Wait::Space(_)
             | Wait::Snapshot
             | Wait::Busy(_) => true,
-            Wait::Durable => {
+            Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
             }
             Wait::Lock(_) => false,
@@ -672,7 +674,7 @@ impl<'m> World<'m> {
                 self.fill(at, &key, range);
                 0
             }
-            Wait::Durable => {
+            Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].wants_durable = true;
                 1
             }

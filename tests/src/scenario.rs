@@ -11,6 +11,7 @@ pub mod copies;
 pub mod counter;
 pub mod crowd;
 pub mod mount;
+mod operator;
 pub mod outage;
 pub mod readers;
 pub mod register;

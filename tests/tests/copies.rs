@@ -61,7 +61,8 @@ fn a_copy_is_not_served_by_the_server_of_its_original() {
 fn a_server_of_a_copy_is_nothing_to_mounts_of_the_original() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
-    let (used, dir) = volume.mount("used");
+    // So that its syncs need a server.
+    let (used, dir) = volume.mount_with("used", "nojournal");
     write(dir.join("file"), "original");
     let copy = copy_of(&volume, "device");
     server.kill();

@@ -44,6 +44,37 @@ fn every_power_cut_in_a_recovery_leaves_what_was_promised() {
     assert!(cuts.totals().recoveries > 20);
 }
 
+/// Several entries of a journal follow each other before any server hears of them.
+const LOGGED: [&[Act]; 3] = [
+    // So much that the second entry has two runs, and more than one sector.
+    &[
+        Act::Create,
+        Act::Mkdir,
+        Act::Create,
+        Act::Mkdir,
+        Act::Link,
+        Act::Link,
+        Act::RenameOver,
+        Act::Rmdir,
+        Act::Fsync,
+        Act::Append,
+        Act::Fsync,
+    ],
+    &[Act::Create, Act::Append, Act::Fsync, Act::Write, Act::Fsync, Act::Truncate, Act::Fsync],
+    &[Act::Append, Act::Fsync, Act::RenameOver, Act::Fsync, Act::Unlink, Act::FsyncOther],
+];
+
+#[test]
+fn every_power_cut_between_entries_and_in_their_replay_leaves_what_was_synced() {
+    let mut cuts = Cuts::new().expect("nothing fails");
+    for acts in LOGGED {
+        cuts.of_workload(acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
+    }
+    cuts.of_recoveries(&[Act::Append, Act::Fsync], &FEW_TEARS)
+        .unwrap_or_else(|what| panic!("{what}"));
+    tell(&cuts);
+}
+
 /// An append is written behind the end of the file, in its last block. A power cut leaves that, and
 /// the file as it was; when it grows, zeros are found there. What a truncation has cut off stays
 /// on the device until then, so that it is still there if a power cut undoes the truncation.
@@ -66,6 +97,24 @@ fn forgotten_flushes_are_noticed() {
         let found = all(2).iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
         activate(None);
         println!("{mutant:?} after {} workloads:", cuts.totals().workloads);
+        println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not noticed")));
+    }
+}
+
+#[cfg(outrider_mutants)]
+#[test]
+fn mistakes_with_entries_are_noticed() {
+    use outrider_core::mutant::{Mutant, activate};
+    for mutant in [
+        Mutant::EntryBeforeFlush,
+        Mutant::LoggedBeforeFlush,
+        Mutant::EntryInPlace,
+        Mutant::FrozenWithoutJournals,
+    ] {
+        let mut cuts = Cuts::new().expect("nothing fails");
+        activate(Some(mutant));
+        let found = LOGGED.iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
+        activate(None);
         println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not noticed")));
     }
 }

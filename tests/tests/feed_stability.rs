@@ -42,6 +42,8 @@ fn make(at: &mut Shown, name: &str) -> Seq {
     let made = call(at, &Op::Create { dir: ROOT, name, mode, how, exclusive: true }, &[]);
     let Reply::Created(attr, handle) = made.unwrap().reply else { panic!("no file") };
     write(at, attr.ino, handle);
+    // Who reads a feed has what was synced sent to the server first.
+    walk(at, Feed::Data);
     let stat = call(at, &Op::Query(Query::Stat { ino: attr.ino }), &[]).unwrap();
     Seq(StatRecord::read_from_bytes(&stat.data[..]).unwrap().data_seq.get())
 }

@@ -8,12 +8,15 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::acls::{ACCESS, shared_with_1234};
+use crate::journals::has_journal;
 use crate::process::{program, unused_port};
 use crate::protection::chattr;
 use crate::volume::Volume;
+use outrider_core::format::super_block::INCOMPAT_JOURNALS;
 use rustix::fs::{FallocateFlags, IFlags, XattrFlags, fallocate, getxattr, setxattr};
 use rustix::io::Errno;
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -134,4 +137,25 @@ fn a_volume_of_before_has_lists_once_it_is_told_to() {
     listed(Err(Errno::OPNOTSUPP));
     outrider(&volume, &["tune", "--acls"]);
     listed(Ok(()));
+}
+
+#[test]
+fn a_volume_of_before_has_journals_once_it_is_told_to_and_keeps_released_programs_out() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    // The released program reads this field before all others, and ends if any bit of it is set.
+    let incompat = || {
+        let mut field = [0; 8];
+        File::open(volume.device()).unwrap().read_exact_at(&mut field, 16 * 4096 + 144).unwrap();
+        u64::from_le_bytes(field)
+    };
+    for features in [0, INCOMPAT_JOURNALS] {
+        let mut server = volume.serve();
+        let (mount, at) = volume.mount("at");
+        assert_eq!((has_journal(&volume, &at), incompat()), (features != 0, features));
+        mount.stop();
+        server.stop();
+        volume.check();
+        outrider(&volume, &["tune", "--journals"]);
+    }
 }

@@ -314,8 +314,8 @@ fn what_was_reserved_for_a_growing_file_goes_back_when_it_is_closed() {
 #[test]
 fn blocks_that_idle_mounts_have_are_there_for_others() {
     const IDLE: u16 = 8;
-    /// What an idle mount keeps: its file, and room for its own largest transaction.
-    const KEPT_EACH: u64 = 80;
+    /// What an idle mount keeps: its file, its journal, and room for its own largest transaction.
+    const KEPT_EACH: u64 = 80 + 64;
     let written = |idle: u16| {
         let world = calm_with(11, 1 + idle, MountLimits::small(), BLOCKS);
         let world = Rc::new(RefCell::new(world));

@@ -309,7 +309,8 @@ fn who_waits_for_an_absent_server_can_be_killed() {
     mount.execute(&asked(&write)).unwrap();
     let server = HostId(0);
     mount.world.borrow_mut().crash(server);
-    // One call waits for a durable commit, the others for a lease.
+    // One call waits for a durable commit, as the journal has failed; the others for a lease.
+    mount.world.borrow_mut().with(mount.host, |at: &mut Platform, _| at.flushes_to_fail = 1);
     let synced = mount.begin(&asked(&fsync));
     mount.until("it waits", |at| at.mount.state() == MountState::Suspended);
     let others = [Op::Getattr { ino }, write.clone(), Op::Lookup { dir: ROOT, name: name("x") }];
@@ -320,6 +321,7 @@ fn who_waits_for_an_absent_server_can_be_killed() {
         assert_eq!(mount.ended_within(id, Duration::from_secs(2)), INTERRUPTED);
     }
     mount.world.borrow_mut().boot(server);
+    assert_eq!(mount.execute(&asked(&fsync)), Err(OpError::Io));
     mount.execute(&asked(&fsync)).unwrap();
     let read = mount.execute(&asked(&Op::Read { ino, handle, at: 0, len: 10_000 })).unwrap();
     assert_eq!(read.data, [7; 9000]);

@@ -19,7 +19,7 @@ const APART: Duration = Duration::from_millis(1100);
 /// A mount with a change that only it knows of, because there is no server any more.
 fn mount_alone(volume: &Volume) -> (Mount, PathBuf) {
     let mut server = volume.serve();
-    let (mount, at) = volume.mount("at");
+    let (mount, at) = volume.mount_with("at", "nojournal");
     fs::write(at.join("file"), "old").unwrap();
     server.kill();
     fs::write(at.join("file"), "new").unwrap();

@@ -24,6 +24,7 @@ mod fuse_front;
 mod given_away;
 mod handles;
 mod health;
+mod journals;
 mod json;
 mod metrics;
 mod mistakes;

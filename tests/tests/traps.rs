@@ -532,7 +532,7 @@ fn mounts_that_come_and_go_keep_nothing() {
 fn growing_by_allocation_is_a_change_of_data() {
     let [one, _] = two(13);
     let file = created(&one, "file");
-    fsync(&one, file);
+    one.until("its transaction is over", |at| at.mount.usage().dirty_items == 0);
     let numbers = |on: &Shown| {
         let done = call(on, &Op::Query(Query::Stat { ino: file.0 })).unwrap();
         let stat = StatRecord::read_from_bytes(&done.data).unwrap();

@@ -35,8 +35,7 @@ pub(crate) fn sim(arguments: &[String]) -> Result<(), Failure> {
         let mut command = cargo();
         command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
         command.args(["test", "--release", "--package", "outrider-tests"]);
-        command.args(["--test", "simulated", "--", "forgotten_flushes_are_noticed"]);
-        command.arg("a_skipped_checksum_is_noticed");
+        command.args(["--test", "simulated", "--", "_noticed"]);
         succeed("tests of mistakes", command.arg("--nocapture"))?;
     }
     run("sim", arguments)

@@ -29,6 +29,7 @@ struct Client {
     says: [bool; 2],
     has: [bool; 2],
     open_seqs: u32,
+    has_journal: bool,
 }
 
 /// Numbers that are lent.
@@ -56,6 +57,7 @@ impl<'m> Clients<'m> {
             says: [false; 2],
             has: [false; 2],
             open_seqs: 0,
+            has_journal: false,
         };
         let numbers = Numbers { pool: 0, first: 0, end: 0, leaf: BlockNo(0) };
         Ok(Clients {
@@ -106,7 +108,8 @@ impl<'m> Clients<'m> {
         let says = record.map(|record| [record.transaction.get() > 0, record.loan.get() > 0]);
         let state = record.and_then(|record| ClientState::parse(record.state).ok());
         let (says, has) = (says.unwrap_or_default(), [false; 2]);
-        self.clients.push(Client { number, leaf, state, says, has, open_seqs: 0 });
+        let has_journal = record.is_some_and(ClientRecord::has_journal);
+        self.clients.push(Client { number, leaf, state, says, has, open_seqs: 0, has_journal });
         true
     }
 
@@ -179,8 +182,8 @@ impl<'m> Clients<'m> {
         let Some(client) = self.clients.get(at) else { return };
         let extent = Extent::new(client.leaf, 1);
         let open = u64::from(client.open_seqs);
-        let least = u64::from(client.state == Some(ClientState::Mounted));
-        let most = u64::from(client.state != Some(ClientState::Evicted));
+        let least = u64::from(client.state == Some(ClientState::Mounted) || client.has_journal);
+        let most = u64::from(client.state != Some(ClientState::Evicted) || client.has_journal);
         if open < least || open > most {
             log.put(Id::OpenSeq, extent, Wrong::Count { says: open, is: most });
         }

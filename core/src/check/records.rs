@@ -266,7 +266,7 @@ impl Records {
         let ordered = match pool {
             // Of two lists each is there or not, and they have nothing to do with each other.
             Pool::Compaction => key.part.get() < u16::from(AT_ONCE_MAX),
-            Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds => {
+            Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal => {
                 u32::from(key.part.get()) == part && extents[0].start().0 >= low
             }
         };
@@ -277,7 +277,7 @@ impl Records {
             ground.log.put(Id::Client, at, Wrong::MISMATCH);
         }
         let next = match pool {
-            Pool::Data | Pool::Runs | Pool::Compaction => {
+            Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
                 return self.claim_list(extents, Holder::Lent, ground);
             }
             Pool::Inodes => self.counters.ino,
@@ -343,7 +343,7 @@ impl Records {
 fn client_record(value: &[u8]) -> Result<&ClientRecord, Corruption> {
     let record = whole::<ClientRecord>(value)?;
     ClientState::parse(record.state)?;
-    if record.reserved != [0; 14] {
+    if record.reserved != [0; 4] {
         return Err(Corruption::Reserved);
     }
     if record.flags & !7 != 0 { Err(Corruption::Value) } else { Ok(record) }

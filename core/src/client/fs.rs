@@ -56,11 +56,13 @@ mod queries;
 mod read;
 mod rename;
 mod space;
+mod sync;
 mod table;
 mod xattrs;
 
 pub use changes::change_needs;
 pub use pools::{Blocks, Inos, Named};
+pub use sync::Synced;
 
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
@@ -118,10 +120,10 @@ pub struct Context<'a, 'm> {
     pub class: Class,
     /// Monotonic time, for the locks.
     pub now: Instant,
-    /// What changes made now bear for the locks, and for who syncs.
+    /// What changes made now bear for the locks.
     pub seq: Seq,
-    /// All changes that bear this, or less, are durable.
-    pub durable: Seq,
+    /// Which changes are durable.
+    pub synced: Synced,
     /// What inodes changed now bear in the feeds.
     pub feed_seq: Seq,
     /// Flushes of the device that have failed so far. Each may have lost data of any file.
@@ -145,6 +147,11 @@ pub enum Wait {
     },
     /// A transaction to become durable, to be begun if none is under way.
     Durable,
+    /// All changes so far to be [`Synced`], by the journal or by a transaction.
+    Synced {
+        /// Their data do, and what leads to those.
+        data_only: bool,
+    },
     /// The end of the copying for a snapshot.
     Snapshot,
     /// A lock: [`LockClient::poll_ready`] names the task.
@@ -287,8 +294,8 @@ pub struct Task {
     needs_since: Since,
     /// Why it fails, once it has given back what it has.
     refused: Option<OpError>,
-    /// The transaction that must become durable.
-    sync: Option<Seq>,
+    /// So many edits must become durable.
+    sync: Option<u64>,
     /// A handle that is closed when it ends: it has opened it, or is to close it.
     opened: Option<Handle>,
 }
@@ -394,6 +401,8 @@ pub struct Fs<'m> {
     acls: bool,
     table: Table<'m>,
     changes: Changes<'m>,
+    /// See [`needed_for_data`](Self::needed_for_data).
+    needed_for_data: u64,
 }
 
 impl<'m> Fs<'m> {
@@ -406,7 +415,7 @@ impl<'m> Fs<'m> {
         acls: bool,
     ) -> Result<Fs<'m>, ArenaFull> {
         let (table, changes) = (Table::carve(arena, limits)?, Changes::carve(arena)?);
-        Ok(Fs { secret, acls, table, changes })
+        Ok(Fs { secret, acls, table, changes, needed_for_data: 0 })
     }
 
     /// Runs a task: of a request, or of a deletion, for which the request is of no matter.
@@ -566,7 +575,7 @@ impl Run<'_, '_, '_, '_> {
                 self.check_handle(*ino, *handle)?;
                 Ok(Reply::Empty)
             }
-            Op::Fsync { ino, handle, data_only: _ } => self.fsync(*ino, *handle),
+            Op::Fsync { ino, handle, data_only } => self.fsync(*ino, *handle, *data_only),
             Op::Fallocate { ino, handle, at, len, mode } => {
                 self.fallocate(*ino, *handle, *at, *len, *mode)
             }
@@ -585,19 +594,5 @@ impl Run<'_, '_, '_, '_> {
 
     fn check_handle(&self, ino: Ino, handle: Handle) -> Result<(), Stop> {
         if self.fs.table.is_open(ino, handle) { Ok(()) } else { Err(OpError::BadHandle.into()) }
-    }
-
-    /// Everything that was changed before this call has become durable, unless a flush has failed
-    /// of which this handle has not been told: what was lost with it, nobody can write again.
-    fn fsync(&mut self, ino: Ino, handle: Handle) -> Result<Reply, Stop> {
-        self.check_handle(ino, handle)?;
-        let seq = *self.task.sync.get_or_insert(self.cx.seq);
-        if self.cx.durable < seq && self.cx.items.usage().dirty_items > 0 {
-            return Err(Wait::Durable.into());
-        }
-        match self.fs.table.tell_write_error(handle) {
-            true => Err(OpError::Io.into()),
-            false => Ok(Reply::Empty),
-        }
     }
 }

@@ -39,8 +39,8 @@
 //! ```
 //!
 //! *Persistent* means that the item may exist in a run, so that its deletion leaves a tombstone; an
-//! item is so from the moment a snapshot has copied it. See [`snapshot`] for why one version of an
-//! item is enough while a snapshot is in flight.
+//! item is so from the moment a snapshot, or the journal, has copied it. See [`snapshot`] for why
+//! one version of an item is enough while a snapshot is in flight.
 //!
 //! What this module deliberately doesn't know: locks (the caller asks only for what its lock
 //! allows), the meaning of keys and values (but which keys are entries of directories), runs, the
@@ -55,6 +55,7 @@ pub mod key;
 pub mod limits;
 mod ranges;
 pub mod snapshot;
+mod unlogged;
 mod values;
 
 pub use change::{Edit, Plan, Stop, Wait};
@@ -63,6 +64,7 @@ pub use key::{KEY_BYTES, Key};
 pub use limits::{Limits, LimitsError, Needs};
 pub use ranges::Range;
 pub use snapshot::{Copied, Dirty, Generation, NotNow};
+pub use unlogged::UNLOGGED_MAX;
 pub use values::{CHUNK_BYTES, VALUE_BYTES_MAX, Value};
 
 use crate::arena::{Arena, ArenaFull};
@@ -76,6 +78,7 @@ use index::Index;
 use key::{FIRST, predecessor, successor};
 use ranges::Ranges;
 use snapshot::Phase;
+use unlogged::Unlogged;
 use values::{Values, chunks_of};
 
 /// Changed while the open generation was an even one, and not durable since.
@@ -90,6 +93,8 @@ const BLIND: u8 = 1 << 3;
 const PERSISTENT: u8 = 1 << 4;
 /// On the protected list, while clean.
 const PROTECTED: u8 = 1 << 5;
+/// Changed since the journal last asked.
+const UNLOGGED: u8 = 1 << 6;
 
 const DIRTY: u8 = DIRTY_EVEN | DIRTY_ODD;
 
@@ -201,6 +206,7 @@ pub struct ItemCache<'m> {
     ranges: Ranges<'m>,
     ghosts: Ghosts<'m>,
     fills: Fills<'m>,
+    unlogged: Unlogged<'m>,
     /// Clean items that nobody asked for since they came, or not recently.
     probation: List,
     /// Clean items that were asked for.
@@ -238,6 +244,7 @@ impl<'m> ItemCache<'m> {
             ranges: Ranges::carve(arena, limits.ranges)?,
             ghosts: Ghosts::carve(arena, limits.ghosts, limits.ranges / FOLLOWED_PART)?,
             fills: Fills::carve(arena, limits.fills)?,
+            unlogged: Unlogged::carve(arena)?,
             probation: List::EMPTY,
             protected: List::EMPTY,
             dirty_items: 0,
@@ -452,7 +459,7 @@ impl<'m> ItemCache<'m> {
         self.index.remove(key).expect("every item is in the index");
         let slot = &mut self.slots[id as usize];
         self.values.forfeit(slot.head, slot.len);
-        slot.head = self.free;
+        (slot.head, slot.flags) = (self.free, 0);
         self.free = id;
         self.free_count += 1;
     }

@@ -66,6 +66,7 @@ use super::fs::{Blocks, Inos, ROOT};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::{CarvedExtents, NotChanged};
+use crate::format::journal::{JOURNAL_BLOCKS_MIN, JOURNAL_RUN_IDS};
 use crate::format::records::Pool;
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
@@ -184,6 +185,15 @@ pub struct Counters {
     pub broken_frees: u64,
 }
 
+/// What is lent for a journal, for as long as the mount lives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalLoan {
+    /// Its blocks.
+    pub blocks: Extent,
+    /// Numbers for its runs.
+    pub run_ids: Extent,
+}
+
 /// A request, but for what it gives back.
 #[derive(Debug, Clone, Copy, Default)]
 struct Asked {
@@ -219,6 +229,9 @@ pub struct Loans<'m> {
     fitting: (DirtyBudget, u64),
     /// Numbers for runs.
     ids: CarvedExtents<'m>,
+    /// Blocks that are asked for beside whatever else is, until there is a journal.
+    journal_wanted: u16,
+    journal: Option<JournalLoan>,
     limits: LoanLimits,
     volume_blocks: u64,
     /// Blocks that the largest transaction needs.
@@ -270,6 +283,8 @@ impl<'m> Loans<'m> {
             inos: Inos::carve(arena, limits.ino_groups)?,
             runs: CarvedExtents::carve(arena, RUN_EXTENTS as u32, LONGEST)?,
             ids: CarvedExtents::carve(arena, ID_EXTENTS as u32, LONGEST)?,
+            journal_wanted: 0,
+            journal: None,
             limits: *limits,
             volume_blocks: volume.blocks(),
             fitting: (DirtyBudget::default(), 0),
@@ -292,6 +307,17 @@ impl<'m> Loans<'m> {
             closed: false,
             counters: Counters::default(),
         })
+    }
+
+    /// Asks for a journal of so many blocks. To be called before the first request is made.
+    pub fn want_journal(&mut self, blocks: u16) {
+        self.journal_wanted = blocks;
+    }
+
+    /// What was lent for it. A volume that is nearly full lends none.
+    #[must_use]
+    pub fn journal(&self) -> Option<JournalLoan> {
+        self.journal
     }
 
     /// Whether no block for data may be given back now: something is still being written to one
@@ -425,6 +451,7 @@ impl<'m> Loans<'m> {
             run_blocks: asked.runs,
             inodes: asked.inodes,
             run_ids: asked.ids,
+            journal_blocks: self.journal_wanted,
             returned,
         })
     }
@@ -624,17 +651,19 @@ impl<'m> Loans<'m> {
 
     /// Takes in what is lent.
     pub(super) fn accept(&mut self, lent: &PoolParts<'_>) {
-        for PoolPart { pool, start, count } in lent.iter() {
+        let mut lent = lent.iter();
+        while let Some(PoolPart { pool, start, count }) = lent.next() {
             let extent = Extent::new(BlockNo(start), count.into());
             let inside = extent.is_inside(self.volume_blocks);
             let added = match pool {
                 _ if extent.checked_end().is_none() => Err(NotChanged::Overlaps),
-                Pool::Data | Pool::Runs if !inside => Err(NotChanged::Overlaps),
+                Pool::Data | Pool::Runs | Pool::Journal if !inside => Err(NotChanged::Overlaps),
                 Pool::Data => self.accept_data(extent),
                 Pool::Runs => self.runs.add(extent),
                 Pool::Inodes => self.accept_inos(extent),
                 Pool::RunIds if start == 0 => Err(NotChanged::Overlaps),
                 Pool::RunIds => self.ids.add(extent),
+                Pool::Journal => self.accept_journal(extent, lent.next()),
                 Pool::Compaction => Err(NotChanged::Overlaps),
             };
             match added {
@@ -648,6 +677,22 @@ impl<'m> Loans<'m> {
         }
         self.update_gate();
         self.wake = true;
+    }
+
+    /// Takes the blocks of a journal, and the numbers that follow them in the answer.
+    fn accept_journal(&mut self, blocks: Extent, ids: Option<PoolPart>) -> Result<(), NotChanged> {
+        let sizes =
+            u64::from(JOURNAL_BLOCKS_MIN)..=core::mem::take(&mut self.journal_wanted).into();
+        match ids {
+            Some(PoolPart { pool: Pool::RunIds, start: start @ 1.., count: JOURNAL_RUN_IDS })
+                if sizes.contains(&blocks.len()) =>
+            {
+                let run_ids = Extent::new(BlockNo(start), JOURNAL_RUN_IDS.into());
+                self.journal = Some(JournalLoan { blocks, run_ids });
+                Ok(())
+            }
+            Some(_) | None => Err(NotChanged::Missing),
+        }
     }
 
     fn accept_data(&mut self, extent: Extent) -> Result<(), NotChanged> {

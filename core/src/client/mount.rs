@@ -37,6 +37,7 @@
 use super::compact::Compactor;
 use super::fs::{Context, Fs, Step, Task, Wait};
 use super::items::ItemCache;
+use super::journal::Journal;
 use super::loans::Loans;
 use super::op::query::Query;
 use super::op::{self, Answer, Op, OpError, Request, Resume};
@@ -55,7 +56,7 @@ use crate::node::{Action, Event, More, Node};
 use beliefs::TurnedBack;
 use card::Introduction;
 use core::time::Duration;
-use device::{TAG_LOOKS, TAG_WATCHER, TAG_ZEROING};
+use device::{Flushes, TAG_LOOKS, TAG_WATCHER, TAG_ZEROING};
 use ending::Ending;
 use feed::Changes;
 use frozen::Stand;
@@ -65,6 +66,7 @@ use looks::Looks;
 use orphans::{Orphans, Scan};
 use outrider_hal::{Instant, StreamId};
 use slots::{Park, Say, Signal, Slots, Stage};
+use syncs::Company;
 use talk::{Numbers, RootQuestion};
 use transactions::Due;
 use way::Way;
@@ -90,6 +92,7 @@ mod orphans;
 mod slots;
 mod space;
 mod status;
+mod syncs;
 mod talk;
 mod transactions;
 mod way;
@@ -125,7 +128,7 @@ macro_rules! context {
             class: Class::Ordinary,
             now: $now,
             seq: $mount.transactions.seq().unwrap_or_default(),
-            durable: $mount.transactions.durable(),
+            synced: $mount.journal.synced(),
             feed_seq: $mount.transactions.feed_seq().unwrap_or_default(),
             write_errors: $mount.counters.flushes_failed,
             volume: $mount.statfs.volume,
@@ -169,6 +172,9 @@ pub struct Mount<'m> {
     file_locks: FileLockClient<'m>,
     reader: Reader<'m>,
     transactions: Transactions<'m>,
+    journal: Journal<'m>,
+    company: Company,
+    flushes: Flushes,
     loans: Loans<'m>,
     slots: Slots<'m>,
     zeroing: Zeroing<'m>,
@@ -219,6 +225,8 @@ impl<'m> Mount<'m> {
         let way = Way::carve(arena, &limits.session, config, TAG_WATCHER)?;
         let secret = NameSecret(volume.fields().name_key);
         let mut loans = Loans::carve(arena, &limits.loans(), volume)?;
+        let journal_blocks = if config.read_only { 0 } else { limits.journal(volume) };
+        loans.want_journal(journal_blocks);
         if config.read_only {
             loans.close();
         }
@@ -237,6 +245,9 @@ impl<'m> Mount<'m> {
             file_locks: FileLockClient::carve(arena, &limits.file_locks)?,
             reader: Reader::carve(arena, &limits.reader, volume)?,
             transactions: Transactions::carve(arena, &limits.dirty(), volume)?,
+            journal: Journal::carve(arena, volume, journal_blocks > 0)?,
+            company: Company::default(),
+            flushes: Flushes::default(),
             loans,
             slots: Slots::carve(arena, limits.requests, limits.deletions)?,
             zeroing: Zeroing::carve(arena, limits.zeroings, TAG_ZEROING)?,
@@ -485,10 +496,11 @@ impl<'m> Mount<'m> {
     fn park(&mut self, at: usize, wait: Wait) {
         let park = match wait {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
-            Wait::Durable => {
+            Wait::Durable => Park::Durable,
+            Wait::Synced { data_only } => {
                 // A write that is to be durable has let go of its file.
                 self.slots.wake(|park| *park == Park::Busy);
-                Park::Durable
+                Park::Synced { data_only }
             }
             Wait::Snapshot => Park::Snapshot,
             Wait::Lock(_) => Park::Lock,
@@ -539,6 +551,7 @@ impl<'m> Mount<'m> {
     fn begin_transaction(&mut self, now: Instant) -> More {
         match self.transactions.begin(&mut self.items, &mut self.loans, self.root) {
             Ok(begun) => {
+                self.close_journal(now);
                 self.due.for_lock = false;
                 self.due.dirty_since = None;
                 self.feed.passes(now, begun.is_none());
@@ -584,6 +597,7 @@ impl<'m> Mount<'m> {
     ) -> Result<(), Violation> {
         let Some(done) = done else { return Ok(()) };
         self.counters.transactions_durable += 1;
+        self.void_journal();
         self.note_transaction_done();
         self.note_root(&done.root)?;
         self.feed.learn(done.stable);
@@ -636,6 +650,7 @@ impl<'m> Node<'m> for Mount<'m> {
                 self.step_locks(now),
                 self.step_work(now),
                 self.step_transaction(now),
+                self.step_syncs(now),
             ] {
                 more = if more_of == More::Yes { More::Yes } else { more };
             }
@@ -684,6 +699,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.slots.next_signal(),
             works.then(|| self.scan_timeout()).flatten(),
             self.transaction_timeout(),
+            self.sync_timeout(),
             self.compaction_timeout(),
             self.ending_timeout(),
             self.look_timeout(),

@@ -70,6 +70,7 @@ use crate::block::{Cache, Chaos, RequestId};
 use crate::btree::Tree;
 use crate::error::{Corruption, Error};
 use crate::format::btree::{BlockRef, TreeRoot};
+use crate::format::records::ManifestEntry;
 use crate::format::run::{self, Value};
 use crate::format::super_block::Super;
 use crate::format::wire::message::ManifestRoot;
@@ -264,6 +265,11 @@ impl<'m> Reader<'m> {
             asking: false,
             counters: Counters::default(),
         })
+    }
+
+    /// Reads these runs too, oldest first, as newer than all that any root has. They were checked.
+    pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
+        self.jobs.iter_mut().flatten().for_each(|job| job.fill.overlay(runs));
     }
 
     /// Injects spurious waits from now on, or stops to.

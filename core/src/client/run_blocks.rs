@@ -106,6 +106,14 @@ impl<'m> RunBlocks<'m> {
         }
     }
 
+    /// Gives up a run, and all before it: the memory for building the next.
+    pub(super) fn abandon(&mut self, builder: RunBuilder<'m>) -> BuildSpace<'m> {
+        let (space, blocks) = builder.abandon();
+        blocks.into_iter().for_each(|block| self.put(block));
+        self.clear();
+        space
+    }
+
     fn keep(&mut self, sealed: Sealed<'m>) {
         let Sealed { blkno, block } = sealed;
         let slot = Slot { blkno, block: Some(block), state: State::Waiting, failures: 0 };

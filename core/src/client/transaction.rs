@@ -27,9 +27,9 @@
 //!
 //! # What changes bear
 //!
-//! Changes bear two numbers. By the first, [`seq`](Transactions::seq), locks and those who sync
-//! know when they are durable. It is the mount's own, and counts attempts: what comes after a
-//! snapshot is not in it, whatever becomes of that.
+//! Changes bear two numbers. By the first, [`seq`](Transactions::seq), locks know when the server
+//! has them. It is the mount's own, and counts attempts: what comes after a snapshot
+//! is not in it, whatever becomes of that.
 //!
 //! The second, [`feed_seq`](Transactions::feed_seq), stands in the items, and so in the feeds of
 //! changes. Up to the snapshot it is that of the open transaction. What comes after the snapshot
@@ -202,11 +202,13 @@ pub struct Transactions<'m> {
     freed: &'m mut [PoolPartRecord],
     freed_len: usize,
     root: CommitNo,
+    /// Entries of the journal that it makes void.
+    entries: u16,
     /// The last transaction that was answered.
     number: u64,
     /// What the server calls the next one; none before it has said so.
     open: Option<Seq>,
-    /// What changes bear now for locks and who syncs.
+    /// What changes bear now for locks.
     seq: Seq,
     /// What the last changes bear that the transaction has.
     snapshot: Seq,
@@ -249,6 +251,7 @@ impl<'m> Transactions<'m> {
             freed: arena.slice(FREED_MAX as u32, extent)?,
             freed_len: 0,
             root: CommitNo(0),
+            entries: 0,
             number: 0,
             open: None,
             seq: Seq(1),
@@ -442,11 +445,22 @@ impl<'m> Transactions<'m> {
     #[must_use]
     pub fn message(&self) -> Option<Transaction<'_>> {
         let (Phase::Ready { .. }, Some(seq)) = (self.phase, self.open) else { return None };
-        let used = PoolParts::new(&self.used[..self.used_len]).expect("of our own making");
-        let freed = PoolParts::new(&self.freed[..self.freed_len]).expect("of our own making");
+        let [used, freed] = self.named();
         let runs = &self.runs[..self.runs_len];
         let made = Transaction::new(self.number + 1, seq, self.root, runs, used, freed);
-        Some(made.expect("of our own making"))
+        Some(Transaction { entries: self.entries, ..made.expect("of our own making") })
+    }
+
+    /// What the transaction that was begun has used, and what it frees.
+    #[must_use]
+    pub fn named(&self) -> [PoolParts<'_>; 2] {
+        let named = [&self.used[..self.used_len], &self.freed[..self.freed_len]];
+        named.map(|parts| PoolParts::new(parts).expect("of our own making"))
+    }
+
+    /// The transaction that was just begun makes so many entries of the journal void.
+    pub fn void(&mut self, entries: u16) {
+        self.entries = entries;
     }
 
     /// Whether there is a transaction which has still to be given to the session. That sends it

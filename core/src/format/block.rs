@@ -45,6 +45,10 @@ pub enum Magic {
     RunIndex = u32::from_le_bytes(*b"ORrx"),
     /// A block of a run's filter.
     RunFilter = u32::from_le_bytes(*b"ORrf"),
+    /// An entry of a mount's journal.
+    JournalEntry = u32::from_le_bytes(*b"ORje"),
+    /// The bulletin.
+    Bulletin = u32::from_le_bytes(*b"ORbu"),
 }
 
 /// What every block of a volume has in common.

@@ -5,6 +5,7 @@
 //!        1..16    not ours: boot sectors, partition tables
 //!        16       super block
 //!        32..39   quorum blocks, one for each of 7 slots
+//!        48       bulletin: changes whenever a mount with a journal is evicted
 //!        64..128  ring of 32 pairs of roots
 //!        256..    everything else: metadata blocks, runs, file data
 //!        last     spare copy of the super block
@@ -21,6 +22,8 @@ pub const SUPER_BLKNO: BlockNo = BlockNo(16);
 pub const QUORUM_BLKNO: BlockNo = BlockNo(32);
 /// Voters a volume can have.
 pub const SLOTS: usize = 7;
+/// The [bulletin](super::journal::Bulletin).
+pub const BULLETIN_BLKNO: BlockNo = BlockNo(48);
 /// The first block of the first pair of roots.
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
 /// Pairs of roots: a round writes the pair of its number modulo this.

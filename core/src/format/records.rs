@@ -127,8 +127,13 @@ record! {
         /// Bit 0: mounted read-only. Bit 1: a voter. Bit 2: evicted, and what it may still write in
         /// place is not waited for any more.
         flags: u8,
+        /// Blocks of its journal, which is its loan of [`Pool::Journal`]; 0: it has none, or that
+        /// was replayed.
+        journal_blocks: U16,
         /// Zero.
-        reserved: [u8; 14],
+        reserved: [u8; 4],
+        /// Entries of its journal up to this one are void: the volume has what they hold.
+        entries_void: U64,
     }
 
     /// Key of a list of extents that are lent.
@@ -216,6 +221,8 @@ pub enum Pool {
     RunIds = 4,
     /// Blocks for what a compaction makes, a list for each.
     Compaction = 5,
+    /// Blocks of a mount's journal.
+    Journal = 6,
 }
 
 /// Who must be proven gone before quarantined space can be used.
@@ -243,7 +250,7 @@ macro_rules! parse_number {
 parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer }
     ClientState { Mounted, Leaving, Evicted }
-    Pool { Data, Runs, Inodes, RunIds, Compaction }
+    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal }
     OwnerKind { Round, Client }
 }
 
@@ -322,6 +329,12 @@ impl ClientKey {
 impl ClientRecord {
     /// In `flags`: what an evicted client may still write in place is not waited for any more.
     pub const GHOST_OVER: u8 = 4;
+
+    /// Whether it has a journal, which is replayed before anything is taken from it.
+    #[must_use]
+    pub fn has_journal(&self) -> bool {
+        self.journal_blocks.get() > 0
+    }
 }
 
 impl ManifestEntry {

@@ -30,8 +30,10 @@ pub const SIGNATURE: [u8; 16] = *b"Outrider volume\n";
 /// An incompatible feature: files have access control lists, which every mount goes by, and
 /// extended attributes of 64 KiB.
 pub const INCOMPAT_ACLS: u64 = 1;
+/// An incompatible feature: mounts have journals, which hold what no root has yet.
+pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
 /// Incompatible features this code knows: a volume with any other can't be used.
-pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS;
+pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS;
 /// Features this code must know to write: a volume with any other can be read only.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -327,6 +329,8 @@ pub struct Changes {
     pub io_lifetime_ms: Option<u32>,
     /// Files have access control lists from now on.
     pub acls: bool,
+    /// Mounts have journals from now on.
+    pub journals: bool,
 }
 
 /// Whether the block at the super block's place is that of the volume with this number, be it
@@ -356,7 +360,7 @@ impl Super {
             label: identity.label,
             compat: 0.into(),
             ro_compat: 0.into(),
-            incompat: INCOMPAT_ACLS.into(),
+            incompat: INCOMPAT_KNOWN.into(),
             blocks: identity.blocks.into(),
             crc_seed: identity.crc_seed.into(),
             reserved: 0.into(),
@@ -382,6 +386,9 @@ impl Super {
         fields.label = changes.label.unwrap_or(fields.label);
         if changes.acls {
             fields.incompat = (fields.incompat.get() | INCOMPAT_ACLS).into();
+        }
+        if changes.journals {
+            fields.incompat = (fields.incompat.get() | INCOMPAT_JOURNALS).into();
         }
         let limits = &mut fields.limits;
         let set = |field: &mut U32, value: Option<u32>| *field = value.map_or(*field, U32::new);
@@ -439,6 +446,12 @@ impl Super {
     #[must_use]
     pub fn has_acls(&self) -> bool {
         self.0.incompat.get() & INCOMPAT_ACLS != 0
+    }
+
+    /// Whether mounts have journals.
+    #[must_use]
+    pub fn has_journals(&self) -> bool {
+        self.0.incompat.get() & INCOMPAT_JOURNALS != 0
     }
 
     /// Whether the volume may be written by this code.

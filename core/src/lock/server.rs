@@ -619,6 +619,14 @@ impl<'m> LockServer<'m> {
         })
     }
 
+    /// Whether somebody waits for a lock that this client has, or waits for itself.
+    #[must_use]
+    pub fn is_contended(&self, id: ClientId) -> bool {
+        let entries = self.client(id).map_or(List::EMPTY, |at| self.clients[at as usize].entries);
+        let mut locks = entries.iter(self.by_client).map(|index| self.entries[index as usize].lock);
+        locks.any(|lock| !self.locks[lock as usize].queue.is_empty())
+    }
+
     /// The grants of a lock.
     pub fn holders(&self, name: &LockName) -> impl Iterator<Item = Holder> + '_ {
         let lock = self.table.find(name).map(|slot| self.locks[slot as usize].entries);

@@ -56,7 +56,7 @@ use crate::btree::PINS_PER_READ;
 use crate::error::{Corruption, Error, Stop, Wait};
 use crate::format::block::Magic;
 use crate::format::key::{Key, KeyBytes};
-use crate::format::records::ManifestKey;
+use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::root::LEVELS;
 use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, Value, filter_block, filter_hash, is_by_name,
@@ -110,6 +110,8 @@ enum Phase {
 #[derive(Debug)]
 pub struct Fill<'m> {
     manifest: Manifest,
+    /// Runs that are newer than all of the manifest, oldest first.
+    overlay: &'m [ManifestEntry],
     filter_key: [u8; 16],
     window: Window<'m>,
     /// By what filters know the window's key.
@@ -158,6 +160,7 @@ impl<'m> Fill<'m> {
         let nothing = crate::btree::Tree::empty(crate::btree::TreeKind(0));
         Ok(Fill {
             manifest: Manifest::new(nothing, 0),
+            overlay: &[],
             filter_key: *filter_key,
             window: Window::carve(arena, limits)?,
             hash: 0,
@@ -173,6 +176,11 @@ impl<'m> Fill<'m> {
             reads: 0,
             sought: None,
         })
+    }
+
+    /// Reads these runs from now on as the newest of level 0, the last one first.
+    pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
+        self.overlay = runs;
     }
 
     /// Starts to read around a key in this range, from the runs of this root.
@@ -287,19 +295,25 @@ impl<'m> Fill<'m> {
                 next = None;
                 break;
             }
-            if self.below.is_none_or(|below| run.rank() < below) {
-                self.consider(&run);
-            }
+            self.consider(&run);
         }
         match next {
             Some(next) => self.cursor = next,
-            None => (self.phase, self.hinted) = (Phase::Probe(0), false),
+            None => {
+                for (age, entry) in self.overlay.iter().rev().enumerate() {
+                    self.consider(&Run::new(0, u64::MAX - age as u64, *entry));
+                }
+                (self.phase, self.hinted) = (Phase::Probe(0), false);
+            }
         }
         Ok(())
     }
 
     /// Notes a run of level 0 if it must be looked at, and else what its ranges say.
     fn consider(&mut self, run: &Run) {
+        if self.below.is_some_and(|below| run.rank() >= below) {
+            return;
+        }
         let key = *self.window.key();
         let zones = run.entry.zones.iter().filter(|zone| !zone.is_empty());
         for range in zones.map(|zone| KeyRange { first: zone.first, last: zone.last }) {

@@ -62,6 +62,10 @@ pub struct Counters {
     pub merging: MergeCounters,
     /// Clients that it began to evict.
     pub evictions: u64,
+    /// Transactions that were recorded from journals.
+    pub replayed: u64,
+    /// Journals of which something is lost.
+    pub journals_damaged: u64,
     /// Knocks heard.
     pub knocks: u64,
     /// Clients that were fenced.

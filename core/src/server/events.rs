@@ -8,7 +8,7 @@
 
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
-use crate::format::{ClientId, RunId, Term};
+use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
 use heapless::Deque;
@@ -34,6 +34,12 @@ pub enum ServerEvent {
     Left(ClientId),
     /// A client that was not heard, or broke the protocol, was evicted.
     Evicted(ClientId),
+    /// So many entries of a client's journal are recorded.
+    Replayed(ClientId, u64),
+    /// A replay can't read this block. It is tried again, and the client's locks wait.
+    JournalUnread(ClientId, BlockNo),
+    /// A replay has ended without entries that are damaged, or were given up.
+    JournalDamaged(ClientId),
     /// Two clients call their machines the same, and both are there.
     Namesakes(ClientId, ClientId),
     /// A client has not done what it was asked to merge, or not as it must be done

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!             not heard for a recovery window,           idle: Work::Evict
-//!             or broke the protocol                      marked, loans quarantined, durable
+//!             or broke the protocol                      marked, replayed, quarantined, durable
 //!   Mounted ------------------------------> Evicting -------------------------> Evicted
 //!                                            ^                                    |
 //!                a later term reads the mark |          farewell: it was there    v
@@ -93,6 +93,7 @@ impl Server<'_> {
             };
             let work = match member.standing {
                 Standing::Mounted if self.has_namesake(&member) => Work::Note(Note::Namesake),
+                Standing::Evicting if member.awaits_bulletin() => continue,
                 Standing::Evicting => Work::Evict(EvictState::default()),
                 Standing::Evicted if is_gone() => Work::Farewell,
                 Standing::Evicted if member.ghost_until.is_none() && !member.is_ghost_over => {

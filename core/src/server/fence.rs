@@ -114,6 +114,7 @@ impl Server<'_> {
         let Some(member) = member else { return };
         member.is_gone = true;
         member.word = Some((session, ticket));
+        member.gives_up_journal |= member.is_journal_unread && gone.nonce.is_none();
         if member.standing == Standing::Mounted {
             self.begin_eviction(client);
         }

@@ -33,6 +33,7 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
+use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::node::More;
 use heapless::Vec;
@@ -96,8 +97,11 @@ impl Server<'_> {
         }
         self.office.locks.server.start();
         for at in 0..self.office.members.all().len() {
-            let Member { client, standing, is_ghost_over, .. } = self.office.members.all()[at];
-            if standing == Standing::Evicting && !is_ghost_over {
+            let Member { client, standing, is_ghost_over, has_journal, .. } =
+                self.office.members.all()[at];
+            // Its journal may have changes under any lock: recovery lasts until they are recorded.
+            let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
+            if standing == Standing::Evicting && !is_ghost_over && is_replayed {
                 // That it was is durable; what it held is not known any more.
                 self.office.locks.server.evict(client);
                 let until = self.timers.after(now, Timer::Ghost);

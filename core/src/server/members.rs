@@ -46,6 +46,14 @@ pub(super) struct Member {
     pub(super) asked_held: bool,
     /// It has still to say what its programs hold by flock(2) and fcntl(2).
     pub(super) owes_file_locks: bool,
+    /// It has a journal that isn't replayed, as the open commit has it.
+    pub(super) has_journal: bool,
+    /// A bulletin was written since it isn't served any more.
+    pub(super) is_announced: bool,
+    /// Its journal could not be read.
+    pub(super) is_journal_unread: bool,
+    /// After that an operator has said that it is gone: what can't be read is lost.
+    pub(super) gives_up_journal: bool,
     /// It was evicted, and all that followed is durable.
     pub(super) evicted: bool,
     /// It was evicted: what it may still write in place stays locked until then.
@@ -131,6 +139,10 @@ impl Member {
             is_new: false,
             asked_held: false,
             owes_file_locks: false,
+            has_journal: false,
+            is_announced: false,
+            is_journal_unread: false,
+            gives_up_journal: false,
             evicted: false,
             ghost_until: None,
             is_ghost_over: false,

@@ -7,6 +7,7 @@
 //! * [`arrival`]: whether that stands on this server's device.
 //! * [`farewell`]: the end of a client that writes no more.
 //! * [`eviction`]: that of one of which this isn't known.
+//! * [`replay`]: what either has left in its journal.
 //! * [`compaction`]: what has come of merging that a client was asked for.
 //! * [`freed`]: what the server does with freed extents by itself.
 //!
@@ -33,6 +34,7 @@ pub(super) mod freed;
 pub(super) mod greeting;
 pub(super) mod load;
 pub(super) mod loan;
+pub(super) mod replay;
 pub(super) mod transaction;
 
 use crate::block::{Cache, Pins};
@@ -188,8 +190,10 @@ fn next_loan(
         return Ok(None);
     };
     let extents = copy_list(value, trees)?;
-    let are_blocks =
-        matches!(Pool::parse(key.pool), Ok(Pool::Data | Pool::Runs | Pool::Compaction));
+    let are_blocks = matches!(
+        Pool::parse(key.pool),
+        Ok(Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal)
+    );
     Ok(Some((key, are_blocks.then_some(extents))))
 }
 

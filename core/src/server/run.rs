@@ -106,7 +106,7 @@ impl Server<'_> {
         let lists = self.store.freed_lists();
         let result = match self.is_made_short(index) {
             true => Ok(Progress::Short),
-            false => self.carry_out(now, index),
+            false => self.replay(now, index).unwrap_or_else(|| self.carry_out(now, index)),
         };
         if self.store.freed_lists() != lists {
             self.office.course.returned = self.store.commit_now();
@@ -204,7 +204,13 @@ impl Server<'_> {
         if commit <= self.office.course.confirmed || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
-            self.timers.start(now, Timer::Gather);
+            // Who waits for a lock doesn't wait for others to join as well.
+            let hands_over = matches!(slot.work, Work::Transaction { .. })
+                && self.office.locks.server.is_contended(slot.client);
+            match hands_over {
+                true => self.timers.set_at(Timer::Gather, now),
+                false => self.timers.start(now, Timer::Gather),
+            }
         }
     }
 
@@ -272,12 +278,16 @@ impl Server<'_> {
                 Ok(Progress::Done)
             }
             Work::Loan => {
-                let Ok(ClientRequest::Loan(request)) = asked(Kind::Loan) else {
+                let Ok(ClientRequest::Loan(mut request)) = asked(Kind::Loan) else {
                     return Err(Halt::Refuse(ErrorCode::Invalid));
                 };
+                if !config.volume.has_journals() {
+                    request.journal_blocks = 0;
+                }
                 let lent = loan(&mut cx, client, &request, state);
-                if let (Some(has), Some(member)) = (state.has.take(), members.find(client)) {
-                    member.lent = has;
+                if let Some(member) = members.find(client) {
+                    member.lent = state.has.take().unwrap_or(member.lent);
+                    member.has_journal |= state.has_journal();
                 }
                 lent
             }
@@ -309,7 +319,7 @@ impl Server<'_> {
             }
             Work::Evict(state) => {
                 let progress = evict(&mut cx, client, members.open_seq(client), state)?;
-                if state.marked {
+                if state.is_closed {
                     members.close(client);
                 }
                 Ok(progress)

@@ -13,6 +13,7 @@ use super::limits::ServerLimits;
 use super::request::eviction::{EvictState, Note};
 use super::request::load::Loading;
 use super::request::loan::LoanState;
+use super::request::replay::Replay;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Pins, RequestId};
 use crate::format::records::QuarantineKey;
@@ -82,6 +83,8 @@ pub(super) struct Slot<'m> {
     pub(super) work: Work,
     /// How far a loan is.
     pub(super) loan: LoanState,
+    /// How far the replay is that an eviction or a farewell makes.
+    pub(super) replay: Replay,
     pub(super) client: ClientId,
     pub(super) asked: Option<(SessionId, Ticket)>,
     /// The client's number for it.
@@ -123,6 +126,7 @@ impl<'m> Table<'m> {
             stage: Stage::Free,
             work: Work::Merge,
             loan: LoanState::default(),
+            replay: Replay::default(),
             client: ClientId(0),
             asked: None,
             number: 0,
@@ -140,7 +144,7 @@ impl<'m> Table<'m> {
         slot.id.generation = slot.id.generation.wrapping_add(1);
         slot.pins.begin(slot.id);
         (slot.work, slot.client, slot.asked, slot.payload_len) = (work, client, None, 0);
-        slot.loan = LoanState::default();
+        (slot.loan, slot.replay) = (LoanState::default(), Replay::default());
         self.ready(index);
         Ok(index)
     }

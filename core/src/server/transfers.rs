@@ -23,8 +23,9 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 pub(super) const RETRIES_MAX: u32 = 64;
 /// The flush before a resignation. The voter's tags lie between the store's and this.
 const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
+const TAG_BULLETIN: Tag = Tag(TAG_FLUSH.0 + 1);
 /// Tags of the merge's writes begin here.
-const TAG_MERGE: Tag = Tag(TAG_FLUSH.0 + 1);
+const TAG_MERGE: Tag = Tag(TAG_BULLETIN.0 + 1);
 const _: () = assert!(TAG_MERGE.0.checked_add(Merger::TAGS).is_some());
 
 /// What a term has with the device.
@@ -70,7 +71,8 @@ impl<'m> Server<'m> {
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
-        let request = self.store.poll_request();
+        let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_BULLETIN, op });
+        let request = request.or_else(|| self.store.poll_request());
         let request = request.or_else(|| self.office.merger.poll_request(TAG_MERGE))?;
         self.transfers.in_flight += 1;
         self.transfers.has_written |= matches!(request.op, BlockOp::Write(..));
@@ -82,6 +84,9 @@ impl<'m> Server<'m> {
         if done.tag == TAG_FLUSH {
             self.transfers.in_flight -= 1;
             self.on_flushed(now, &done);
+        } else if done.tag == TAG_BULLETIN {
+            self.transfers.in_flight -= 1;
+            self.on_bulletin(now, done);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
             self.voter.handle_completion(now, done);
         } else if done.result.is_err()

@@ -14,6 +14,7 @@
 //! What this module deliberately doesn't know: how anything is found.
 
 use super::device::{Image, carved, drive};
+use super::journals::{self, Journal};
 use super::pinning::Pinning;
 use super::print::Volume;
 use super::progress::Progress;
@@ -93,6 +94,8 @@ struct Examined {
     findings: Vec<Finding>,
     /// The leader has kept what was checked until the end.
     pinned: bool,
+    /// Entries of journals that hold what its root lacks; none if that can't be read.
+    unreplayed: Option<u64>,
 }
 
 fn examine(options: &Options) -> Result<Examined, Failure> {
@@ -146,8 +149,12 @@ fn examine(options: &Options) -> Result<Examined, Failure> {
     if !check.is_done() {
         return Err(Failure::new(format!("the check of {name} did not end")));
     }
+    let volume = Volume { image, found: volume };
+    let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
+    let unreplayed =
+        journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(Pinning::holds);
-    Ok(Examined { check, findings, pinned })
+    Ok(Examined { check, findings, pinned, unreplayed })
 }
 
 /// What there is of everything, for JSON.
@@ -180,6 +187,7 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
             "commit": check.root().map(|root| root.commit().0),
             "attempts": check.attempt(),
             "pinned": examined.pinned,
+            "entries_unreplayed": examined.unreplayed,
             "items_compared": check.are_items_compared(),
             "limit": check.limit().map(findings::limit),
             "findings_total": total,
@@ -199,6 +207,12 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
     }
     if let Some(limit) = check.limit() {
         text += &beyond(limit);
+    }
+    if let Some(entries @ 1..) = examined.unreplayed {
+        text += &format!(
+            "{entries} entries of journals are not replayed yet: their mounts, or the next server, \
+             see to that\n"
+        );
     }
     text += &match total {
         0 => format!(

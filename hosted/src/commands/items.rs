@@ -6,7 +6,7 @@
 //! * Of several items with one key the one in the newest run is shown, unless it is a tombstone.
 
 use super::print::{Run, Volume};
-use super::{Failure, report};
+use super::{Failure, journals, report};
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
@@ -103,7 +103,11 @@ pub(super) fn print(volume: &Volume, from: Key, to: Key, json: bool) -> Result<(
 
 /// The run of this number, with all its items.
 pub(super) fn segment(volume: &Volume, number: &str) -> Result<Value, Failure> {
-    let runs = volume.runs()?;
+    let mut runs = volume.runs()?;
+    // Runs of the manifest are shown also where journals can't be read.
+    for journal in journals::read(volume, &volume.newest()?).unwrap_or_default() {
+        runs.extend(journal.runs().enumerate().map(|(order, run)| journals::as_run(order, &run)));
+    }
     let found = number
         .parse()
         .ok()

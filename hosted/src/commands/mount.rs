@@ -103,6 +103,7 @@ const VALID_PART: u32 = 20;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
+/// nojournal, with which each fsync waits for the server;
 /// nowitness, see below.
 ///
 /// Beside the process runs a second one, its witness, which kills it if it is stopped (by SIGSTOP,
@@ -430,7 +431,7 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
     let data = DataDevice::open(path, access).map_err(failed)?.with_behind(behind);
     let config = config(parsed, volume)?;
     let valid = if parsed.cache { config.timing.lease / VALID_PART } else { Duration::ZERO };
-    let mut pump = carve(path, &config, valid, device)?;
+    let mut pump = carve(path, &config, valid, parsed.journal, device)?;
     if parsed.snapshot {
         let frozen = frozen::look(path, volume)?;
         if !pump.node_mut().freeze(BootClock.now(), &frozen) {
@@ -580,6 +581,7 @@ fn carve(
     path: &Path,
     config: &MountConfig,
     valid: Duration,
+    has_journal: bool,
     device: FileDevice,
 ) -> Result<HostedPump<Node<'static>>, Failure> {
     let name = path.display();
@@ -598,6 +600,9 @@ fn carve(
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
     limits.locks.valid = valid;
     limits.locks.believed = if valid.is_zero() { fuse::believed() } else { Duration::ZERO };
+    if !has_journal {
+        limits.journal_blocks = 0;
+    }
     let mut measure = Arena::measuring();
     Node::carve(&mut measure, &limits, config).map_err(refused)?;
     HostedPump::<Node<'static>>::measure(&pump, &mut measure).map_err(full)?;

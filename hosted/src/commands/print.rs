@@ -10,7 +10,7 @@ use super::device::Image;
 use super::mkfs::show_uuid;
 use super::occupied::QuorumBlocks;
 use super::pinning::Pinning;
-use super::{Failure, USAGE, corruption, items, report, size};
+use super::{Failure, USAGE, corruption, items, journals, report, size};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
 use outrider_core::format::block::{self, Magic, Promise};
@@ -63,6 +63,8 @@ pub(crate) enum Section {
     Alloc,
     /// Mounted clients, and what is lent to them.
     Clients,
+    /// The journals of mounts, and their entries that no root has yet.
+    Journals,
     /// Locks: they are in the memory of the server that leads, and on no device.
     Locks,
 }
@@ -94,6 +96,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             | Section::Manifest
             | Section::Alloc
             | Section::Clients
+            | Section::Journals
             | Section::Locks,
         )
         | None => 0..=0,
@@ -130,6 +133,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             Section::Manifest,
             Section::Alloc,
             Section::Clients,
+            Section::Journals,
         ])?,
     };
     report::show(&value, options.json)
@@ -148,7 +152,7 @@ fn items(volume: &Volume, options: &Options) -> Result<(), Failure> {
 }
 
 /// A structure that fills these bytes.
-fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
+pub(super) fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
 where
     T: FromBytes + Immutable + KnownLayout + Unaligned,
 {
@@ -177,6 +181,13 @@ impl Volume {
                 Section::Manifest => ("manifest", self.manifest()?),
                 Section::Alloc => ("alloc", self.alloc()?),
                 Section::Clients => ("clients", self.clients()?),
+                Section::Journals => (
+                    "journals",
+                    journals::read(self, &self.newest()?)?
+                        .iter()
+                        .map(journals::Journal::show)
+                        .collect(),
+                ),
                 Section::Items | Section::Segment | Section::Locks => continue,
             };
             all.insert(name.to_owned(), value);
@@ -314,7 +325,12 @@ impl Volume {
     }
 
     /// Shows each item of a tree.
-    fn each(&self, tree: &TreeRoot, kind: u8, each: &mut Each<'_>) -> Result<(), Failure> {
+    pub(super) fn each(
+        &self,
+        tree: &TreeRoot,
+        kind: u8,
+        each: &mut Each<'_>,
+    ) -> Result<(), Failure> {
         let mut last = Vec::new();
         match tree.height {
             0 => Ok(()),
@@ -470,7 +486,7 @@ impl Volume {
         })?;
         let loans = self.lists(&fields.loans, 5, |key| {
             let key = whole::<LoanKey>(key)?;
-            let pools = ["data", "runs", "inodes", "run-ids", "compaction"];
+            let pools = ["data", "runs", "inodes", "run-ids", "compaction", "journal"];
             let pool = usize::from(key.pool).checked_sub(1).and_then(|pool| pools.get(pool));
             let pool = pool.ok_or(Corruption::Value)?;
             Ok(json!({ "client": key.client.get(), "pool": pool }))

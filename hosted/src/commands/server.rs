@@ -709,6 +709,21 @@ impl Watch {
                 level = Level::Warning;
                 format!("client {client} is evicted")
             }
+            ServerEvent::Replayed(client, entries) => {
+                format!("{entries} entries of the journal of client {client} are replayed")
+            }
+            ServerEvent::JournalUnread(client, blkno) => {
+                level = Level::Error;
+                format!(
+                    "the journal of client {client} waits for block {blkno}, which cannot be read, \
+                     and so do its locks; mend the device, or give up what it has synced last with \
+                     outrider fenced PATH {client}"
+                )
+            }
+            ServerEvent::JournalDamaged(client) => {
+                level = Level::Error;
+                format!("the journal of client {client} is damaged: its last syncs are lost")
+            }
             ServerEvent::Namesakes(one, other) => {
                 level = Level::Warning;
                 format!(

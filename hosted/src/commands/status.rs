@@ -14,6 +14,7 @@ mod words;
 
 use super::ask::{self, Target};
 use super::device::Image;
+use super::journals::{self, Journal};
 use super::print::Volume;
 use super::server::IoLifetime;
 use super::{Failure, report};
@@ -122,12 +123,16 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     };
     let verdict = judge(&picture);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
+    let volume = Volume { image, found };
+    // A busy leader may write over what is read, and then there is another root.
+    let read = || journals::read(&volume, &volume.newest()?);
+    let journals = read().or_else(|_| read()).unwrap_or_default();
     if !options.json {
         let text = match options.brief {
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
-                show::page(&found, mounted, leader.as_ref(), &picture, &verdict)
+                show::page(&found, mounted, leader.as_ref(), &picture, &verdict, &journals)
             }
         };
         report::put(format!("{before}{text}").as_bytes())?;
@@ -136,7 +141,6 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     let lifetime = IoLifetime::of(&target.device, &found);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let running = voters.iter().filter(|voter| voter.standing == Standing::Runs);
-    let volume = Volume { image, found };
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
@@ -147,6 +151,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&found)?,
+        "journals": journals.iter().map(Journal::summary).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });

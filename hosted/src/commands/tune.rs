@@ -59,6 +59,10 @@ pub(crate) struct Options {
     /// Released programs can't use the volume any more then.
     #[arg(long)]
     acls: bool,
+    /// Give mounts journals, as those of new volumes have: an fsync then needs no server. Released
+    /// programs can't use the volume any more then.
+    #[arg(long)]
+    journals: bool,
     /// Go on from the newest root that can be read, although servers have confirmed later commits.
     ///
     /// What those changed is lost, and what uses the blocks that they took may be damaged. For a
@@ -116,9 +120,9 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
         true => None,
         false => Some(mkfs::voters(&options.voters)?),
     };
-    let Options { lease_ms, recovery_ms, io_lifetime_ms, acls, .. } = *options;
+    let Options { lease_ms, recovery_ms, io_lifetime_ms, acls, journals, .. } = *options;
     let label = options.label.map(|label| label.0);
-    let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, acls };
+    let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, acls, journals };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits {
         return wrong("nothing is to be changed; see outrider tune --help");

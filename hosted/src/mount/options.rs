@@ -43,6 +43,8 @@ pub struct MountOptions {
     pub noexec: bool,
     /// Locks by flock(2) and fcntl(2) hold on all hosts, not only on this one.
     pub cluster_locks: bool,
+    /// Syncs go to a journal, if the volume has that feature; else each is a transaction.
+    pub journal: bool,
     /// What requests do while there is no server; [`None`] if nothing was said, which is to wait,
     /// but not for the first welcome.
     pub no_server: Option<NoServer>,
@@ -73,6 +75,7 @@ impl Default for MountOptions {
             nosuid: false,
             noexec: false,
             cluster_locks: true,
+            journal: true,
             no_server: None,
             quorum_slot: None,
             fence: None,
@@ -222,6 +225,8 @@ impl MountOptions {
             ("noexec", None) => self.noexec = true,
             ("clusterlocks", None) => self.cluster_locks = true,
             ("locallocks", None) => self.cluster_locks = false,
+            ("journal", None) => self.journal = true,
+            ("nojournal", None) => self.journal = false,
             ("witness", None) => self.witness = true,
             ("nowitness", None) => self.witness = false,
             ("cache", None) => self.cache = true,

@@ -311,6 +311,7 @@ impl Tally {
             flushes_failed,
             items_lost,
             compaction,
+            journal,
         } = *core;
         for (name, value) in [
             ("greetings", greetings),
@@ -336,6 +337,14 @@ impl Tally {
             ("items_lost", items_lost),
         ] {
             line("mount", name, value);
+        }
+        for (name, value) in [
+            ("entries", journal.entries),
+            ("blocks", journal.blocks),
+            ("flushes", journal.flushes),
+            ("failures", journal.failures),
+        ] {
+            line("journal", name, value);
         }
         for (name, value) in [
             ("begun", compaction.begun),

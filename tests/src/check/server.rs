@@ -634,7 +634,7 @@ impl<'w> Census<'w> {
             let pool = Pool::parse(key.pool).map_err(|_| "a pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
-                Pool::Data | Pool::Runs | Pool::Compaction => {
+                Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
                     census.keep(ClientId(key.client.get()), extents);
                     extents.iter().try_for_each(|extent| census.add(*extent, "a loan"))
                 }

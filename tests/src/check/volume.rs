@@ -4,6 +4,7 @@
 //! # Invariants
 //!
 //! * Once all has settled, the check of the volume finds nothing but what a crash may tear.
+//! * No replay has found a journal damaged.
 //!
 //! What this module deliberately doesn't know: what the files should hold.
 
@@ -11,19 +12,22 @@ use crate::check::Checker;
 use crate::crash::recovery::first_wrong;
 use crate::world::World;
 use outrider_core::format::super_block::Super;
+use outrider_core::server::Server;
 
 /// The checker of a volume.
 #[derive(Debug)]
 pub struct Volumes {
     volume: Super,
     checked: u64,
+    /// By the servers that ran at the end.
+    replayed: u64,
 }
 
 impl Volumes {
     /// Checks this volume.
     #[must_use]
     pub fn new(volume: Super) -> Volumes {
-        Volumes { volume, checked: 0 }
+        Volumes { volume, checked: 0, replayed: 0 }
     }
 }
 
@@ -34,11 +38,17 @@ impl Checker for Volumes {
 
     fn at_rest(&mut self, world: &World) -> Result<(), String> {
         self.checked += 1;
+        for server in world.hosts().filter_map(|host| world.guest::<Server<'static>>(host)) {
+            self.replayed += server.counters().replayed;
+            if server.counters().journals_damaged > 0 {
+                return Err("entries of a journal could not be replayed".to_owned());
+            }
+        }
         let wrong = first_wrong(&world.disk().image(), &self.volume);
         wrong.map_or(Ok(()), |finding| Err(format!("the check finds {finding:?}")))
     }
 
     fn work(&self) -> Vec<(&'static str, u64)> {
-        vec![("volumes checked", self.checked)]
+        vec![("volumes checked", self.checked), ("transactions replayed", self.replayed)]
     }
 }

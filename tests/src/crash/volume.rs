@@ -114,7 +114,7 @@ impl Program for Serving {
 
 struct Mounting {
     volume: Super,
-    frozen: Option<Frozen>,
+    frozen: Option<Frozen<'static>>,
 }
 
 impl Mounting {

@@ -9,6 +9,7 @@ use crate::check::feed::{self, Feeds};
 use crate::check::volume::Volumes;
 use crate::faults::{FaultSet, Promise};
 use crate::image::Image;
+use crate::journals;
 use crate::model::walk::Executes;
 use crate::model::{Asked, Done};
 use crate::net::Net;
@@ -25,9 +26,8 @@ use outrider_core::block::Chaos;
 use outrider_core::client::mount::{Frozen, MountLimits, MountState};
 use outrider_core::client::op::OpError;
 use outrider_core::format::item::Time as FileTime;
-use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO};
+use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
-use outrider_core::format::root::Root;
 use outrider_core::format::super_block::{ClusterLimits, Identity as Volume, Super, Unverified};
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::lock::client::beliefs::CALM;
@@ -37,7 +37,7 @@ use outrider_core::net::Timing as NetTiming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
-use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, Endpoint, Instant};
+use outrider_hal::{BlockOp, BlockRequest, Completion, Endpoint, Instant};
 use readers::Readers;
 use std::cell::RefCell;
 use std::mem::MaybeUninit;
@@ -124,6 +124,8 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
         // Then names are told again although they had to be recalled.
         limits.locks.calm_max = CALM;
     }
+    // None, one that is full all the time, and one as it is usual.
+    limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
     let forgets = !strict && Rng::new(seed).fork("memory").below(2) == 0;
     let mounts = (0..MOUNTS)
         .map(|_| world.add_host("mount", Mounting { forgets, ..Mounting::new(volume, limits) }));
@@ -250,11 +252,10 @@ pub fn volume(image: &Image) -> Option<Super> {
 
 /// What there is to know of the volume of an image that nobody changes, if it has a root.
 #[must_use]
-pub fn frozen(image: &Image, volume: &Super) -> Option<Frozen> {
-    let roots = (0..2 * ROOT_PAIRS).map(|at| ROOT_BLKNO.plus(at));
-    let root = |at: BlockNo| Root::open(image.block(at.0), &volume.volume(), at, volume.blocks());
-    let newest = roots.filter_map(|at| root(at).ok()).max_by_key(Root::rank)?;
-    Some(Frozen::new(&newest, volume.blocks(), None, 0))
+pub fn frozen(image: &Image, volume: &Super) -> Option<Frozen<'static>> {
+    let root = journals::newest_root(image, volume)?;
+    let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
+    Some(Frozen::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
 }
 
 /// Limits with which the mounts have something to merge all the time.
@@ -348,7 +349,7 @@ pub struct Mounting {
     /// It only reads.
     pub read_only: bool,
     /// What it is told of a volume that nobody changes: then it needs no server.
-    pub frozen: Option<Frozen>,
+    pub frozen: Option<Frozen<'static>>,
     /// It forgets things although there is room.
     pub forgets: bool,
 }

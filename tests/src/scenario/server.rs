@@ -648,8 +648,15 @@ impl Mount {
                 let returned = PoolParts::new(&returned).expect("sane");
                 let (data_blocks, run_blocks) = (self.entropy.within(40..=120) as u32, 32);
                 let (inodes, run_ids) = (10_240, 8);
-                let request =
-                    LoanRequest { number, data_blocks, run_blocks, inodes, run_ids, returned };
+                let request = LoanRequest {
+                    number,
+                    data_blocks,
+                    run_blocks,
+                    inodes,
+                    run_ids,
+                    journal_blocks: 0,
+                    returned,
+                };
                 self.caller.session.request(&ClientRequest::Loan(request)).expect("one at a time");
                 self.note_lent(&mut self.log.borrow_mut());
                 self.waits = true;
@@ -820,7 +827,7 @@ impl Mount {
                                 self.have.run_ids.push(extent_of);
                             }
                             Pool::Inodes => log.lent_inodes(extent_of),
-                            Pool::Compaction => unreachable!("no message speaks of it"),
+                            Pool::Compaction | Pool::Journal => unreachable!("it isn't asked for"),
                         }
                     }
                     self.state = State::Writing;

@@ -14,6 +14,7 @@ mod beliefs;
 mod calls;
 mod copies;
 mod feeds;
+pub mod journals;
 
 use crate::check::Violation;
 use crate::faults::Fault;
@@ -62,6 +63,21 @@ pub const ALL: &[Story] = &[
     COPY_READ,
     DEVICE_EXCHANGED,
     DEVICE_EXCHANGED_AT_WORK,
+    journals::MANY_SYNCED,
+    journals::DIES_IN_FSYNC,
+    journals::SYNCED_WITHOUT_SERVER,
+    journals::FLUSH_FAILS,
+    journals::EVICTED_UNAWARE,
+    journals::FALSE_WORD,
+    journals::DIES_BEFORE_MARK,
+    journals::DIES_IN_REPLAY,
+    journals::UNREADABLE,
+    journals::GIVEN_UP,
+    journals::HANDED_OVER,
+    journals::LOGGED_AND_DELETED,
+    journals::LOGGED_AND_RECALLED,
+    journals::FULL_VOLUME,
+    journals::POWER_LOST,
 ];
 
 /// Nothing goes wrong.

@@ -202,6 +202,7 @@ impl Run<'_, '_, '_, '_> {
             assert!(self.task.held.contains(&name), "only what this task has locked changes");
             self.cx.locks.mark_dirty(&name, self.cx.seq);
         }
+        self.fs.needed_for_data = self.cx.items.edits();
         self.task.changed = true;
         Ok(())
     }

@@ -191,7 +191,7 @@ impl Run<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         if sync && self.task.progress > 0 {
             self.fs.let_go(self.cx, self.task);
-            self.fsync(ino, handle)?;
+            self.fsync(ino, handle, false)?;
         }
         Ok(Reply::Count(self.task.progress))
     }
@@ -299,7 +299,7 @@ impl Run<'_, '_, '_, '_> {
         new.size = new.size.max(to);
         new.data_version += 1;
         self.touch(&mut new);
-        self.apply_patch(ino, &inode, new, &patch)
+        self.apply_write(ino, &inode, new, &patch)
     }
 
     /// The extents that hold these blocks, and their neighbours; and the last block up to which

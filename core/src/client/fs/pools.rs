@@ -9,8 +9,8 @@
 //!   that say so. Between two runs, items and notes agree: a snapshot of the one is cut together
 //!   with the other.
 //! * What was freed never comes back from here: it is the server's when it is told, and may be lent
-//!   again when that is durable. Only blocks that have held nothing, and that no transaction has
-//!   named yet, can be taken again.
+//!   again when that is durable. Only blocks that have held nothing, and that no transaction and
+//!   no entry of the journal has named yet, can be taken again.
 //! * Whoever finds nothing is told that there is none only by the answer to a request that was made
 //!   after that: see [`need`].
 //! * Nothing is taken or freed that a transaction could not name any more beside what the one in
@@ -23,6 +23,7 @@ use crate::format::extent::Extent;
 use crate::format::extents::CarvedExtents;
 use crate::format::wire::message::{FREED_MAX, USED_MAX};
 use crate::format::{BlockNo, Ino};
+use crate::mutant::{Mutant, is_active};
 use need::{Need, Since};
 
 pub mod need;
@@ -55,6 +56,8 @@ pub enum Gate {
 /// What transactions name of blocks: the open one, and how much the one in flight does.
 pub struct Named<'m> {
     open: CarvedExtents<'m>,
+    /// What of that an entry of the journal names.
+    logged: CarvedExtents<'m>,
     /// Extents that the transaction in flight names.
     in_flight: usize,
     max: usize,
@@ -62,8 +65,8 @@ pub struct Named<'m> {
 
 impl<'m> Named<'m> {
     fn carve(arena: &mut Arena<'m>, max: usize) -> Result<Named<'m>, ArenaFull> {
-        let open = CarvedExtents::carve(arena, max as u32, LONGEST)?;
-        Ok(Named { open, in_flight: 0, max })
+        let mut carve = || CarvedExtents::carve(arena, max as u32, LONGEST);
+        Ok(Named { open: carve()?, logged: carve()?, in_flight: 0, max })
     }
 
     /// Extents that can be noted.
@@ -77,10 +80,21 @@ impl<'m> Named<'m> {
         let _ = self.open.add(extent);
     }
 
-    /// Strikes out an extent, if the open transaction names it as a whole, and there is room for
-    /// the two parts that may be left of what it was in. Says whether it did.
+    /// Strikes out an extent, if the open transaction names it as a whole, no entry any of it, and
+    /// there is room for the two parts that may be left of what it was in. Says whether it did.
     fn strike(&mut self, extent: Extent) -> bool {
-        self.room() > 0 && self.open.remove(extent).is_ok()
+        let meets =
+            |other: &Extent| other.contains(extent.start()) || extent.contains(other.start());
+        self.room() > 0
+            && !self.logged.extents().iter().any(meets)
+            && self.open.remove(extent).is_ok()
+    }
+
+    /// An entry of the journal names what the open transaction does.
+    pub fn log(&mut self) {
+        if !is_active(Mutant::LoggedBlocksGivenBack) {
+            self.logged.copy_from(&self.open);
+        }
     }
 
     /// What the open transaction names.
@@ -92,6 +106,7 @@ impl<'m> Named<'m> {
     /// The open transaction goes on its way, and the next begins with nothing.
     pub fn cut(&mut self) {
         self.in_flight = self.open.len();
+        self.logged.clear();
         self.open.clear();
     }
 

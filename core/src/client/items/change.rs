@@ -255,6 +255,7 @@ impl ItemCache<'_> {
         let id = self.new_slot(key, flags | self.open.bit(), value);
         self.dirty_items += 1;
         self.dirty_chunks += self.chunks(id);
+        self.note_unlogged(id);
     }
 
     /// Gives an item another value, or makes it a tombstone.
@@ -281,5 +282,6 @@ impl ItemCache<'_> {
             self.index.mark(&slot.key, marks(slot.flags));
         }
         self.dirty_chunks += self.chunks(id);
+        self.note_unlogged(id);
     }
 }

@@ -5,13 +5,39 @@
 use super::{Loans, extents, part};
 use crate::format::extent::Extent;
 use crate::format::records::Pool;
-use crate::format::wire::message::PoolPartRecord;
+use crate::format::wire::message::{PoolPartRecord, PoolParts, USED_MAX};
 
 impl Loans<'_> {
     /// Closes the lists of what the open transaction has used and freed, and copies them. There is
     /// room for as many as a message can have. Returns how many of each there are.
     pub(in crate::client) fn cut(
         &mut self,
+        used: &mut [PoolPartRecord],
+        freed: &mut [PoolPartRecord],
+    ) -> (usize, usize) {
+        let (used_len, freed_len) = self.copy_named(used, freed);
+        self.counters.broken_frees += (self.blocks.freed.extents().len() - freed_len) as u64;
+        self.blocks.used.cut();
+        self.blocks.freed.cut();
+        self.inos.used.cut();
+        (used_len, freed_len)
+    }
+
+    /// Copies the same lists for an entry of the journal, and leaves them open. `room` is for as
+    /// many as a message can have.
+    pub(in crate::client) fn log<'p>(
+        &mut self,
+        room: &'p mut [PoolPartRecord],
+    ) -> [PoolParts<'p>; 2] {
+        let (used, freed) = room.split_at_mut(USED_MAX);
+        let (used_len, freed_len) = self.copy_named(used, freed);
+        self.blocks.used.log();
+        [&used[..used_len], &freed[..freed_len]]
+            .map(|parts| PoolParts::new(parts).expect("of our own making"))
+    }
+
+    fn copy_named(
+        &self,
         used: &mut [PoolPartRecord],
         freed: &mut [PoolPartRecord],
     ) -> (usize, usize) {
@@ -23,12 +49,7 @@ impl Loans<'_> {
         };
         let all = self.blocks.freed.extents();
         let told = all.iter().filter(inside).map(|extent| record(Pool::Data, extent));
-        let freed_len = fill(freed, told);
-        self.counters.broken_frees += (all.len() - freed_len) as u64;
-        self.blocks.used.cut();
-        self.blocks.freed.cut();
-        self.inos.used.cut();
-        (used_len, freed_len)
+        (used_len, fill(freed, told))
     }
 
     /// The transaction that was cut is durable.
@@ -45,6 +66,10 @@ impl Loans<'_> {
     /// The transaction that was cut has failed: the next names what it did.
     pub(in crate::client) fn restore(&mut self, used: &[PoolPartRecord], freed: &[PoolPartRecord]) {
         self.blocks.used.restore(extents(used, Pool::Data));
+        // Its closing entry may name any of these.
+        if self.journal.is_some() {
+            self.blocks.used.log();
+        }
         self.inos.used.restore();
         self.blocks.freed.restore(extents(freed, Pool::Data));
         self.wake = true;

@@ -22,6 +22,13 @@ pub(super) struct Introduction {
 }
 
 impl Introduction {
+    /// What the host's clock says: milliseconds since 1970; 0 if that isn't known.
+    pub(super) fn clock_ms(&self, now: Instant) -> u64 {
+        self.card
+            .as_ref()
+            .map_or(0, |(given_at, card)| card.after(now.since(*given_at)).clock_ms.get())
+    }
+
     /// Another server has welcomed the mount.
     pub(super) fn begin(&mut self) {
         self.told = false;

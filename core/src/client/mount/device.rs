@@ -1,28 +1,50 @@
 //! What of a mount submits requests to the device, in which order, and who gets the completions.
 //!
+//! # Invariants
+//!
+//! * A flush counts as done when those beside it have ended too. A device tells of a lost write
+//!   once, and to any of them.
+//!
 //! What this module deliberately doesn't know: what is read and written.
 
 use super::Mount;
 use super::looks::Looks;
+use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
+use crate::format::wire::message::AT_ONCE_MAX;
 use crate::node::{Action, More};
 use crate::quorum::Watcher;
+use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 
 /// The first tag of the reader's block requests; then those of the others.
 const TAG_READER: u64 = 0;
 const TAG_TRANSACTION: u64 = TAG_READER + Reader::TAGS;
-pub(super) const TAG_WATCHER: u64 = TAG_TRANSACTION + Transactions::TAGS;
+const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
+pub(super) const TAG_WATCHER: u64 = TAG_JOURNAL + Journal::TAGS;
 pub(super) const TAG_LOOKS: u64 = TAG_WATCHER + Watcher::TAGS;
 pub(super) const TAG_ZEROING: u64 = TAG_LOOKS + Looks::TAGS;
 const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
+
+/// Flushes at a time: of the transaction, the journal, and each compaction.
+const FLUSHES_MAX: usize = 2 + AT_ONCE_MAX as usize;
+
+/// The flushes that are under way.
+#[derive(Debug, Default)]
+pub(super) struct Flushes {
+    /// How many the device has.
+    in_flight: u32,
+    /// Those that have succeeded meanwhile.
+    done: Vec<Tag, FLUSHES_MAX>,
+}
 
 impl<'m> Mount<'m> {
     /// Decides what is submitted, and which connections are made and closed.
     pub(super) fn step_actions(&mut self, now: Instant) -> More {
         while !self.actions.is_full() {
             let may = self.may_submit();
+            let logs = may || !self.journal.is_ready();
             let action = if let Some(action) = self.way.poll_action(now) {
                 action
             } else if let Some(request) = self.way.watcher.poll_request(now) {
@@ -31,6 +53,8 @@ impl<'m> Mount<'m> {
                 Action::Block(request)
             } else if let Some(request) = may.then(|| self.reader.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_READER))
+            } else if let Some(request) = logs.then(|| self.journal.poll_request()).flatten() {
+                Action::Block(tagged(request, TAG_JOURNAL))
             } else if let Some(request) = may.then(|| self.transactions.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_TRANSACTION))
             } else if let Some(request) = may.then(|| self.zeroing.poll_request()).flatten() {
@@ -40,6 +64,9 @@ impl<'m> Mount<'m> {
             } else {
                 return More::No;
             };
+            if let Action::Block(BlockRequest { op: BlockOp::Flush, .. }) = action {
+                self.flushes.in_flight += 1;
+            }
             assert!(self.actions.push_back(action).is_ok(), "room was looked for");
         }
         // The driver takes these first.
@@ -47,18 +74,35 @@ impl<'m> Mount<'m> {
     }
 
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
-        if done.result.is_err() && matches!(done.op, BlockOp::Flush) {
+        if !matches!(done.op, BlockOp::Flush) {
+            return self.hand_back(now, done);
+        }
+        self.flushes.in_flight -= 1;
+        if done.result.is_ok() {
+            self.flushes.done.push(done.tag).expect("each waits for its own");
+        } else {
             self.counters.flushes_failed += 1;
             self.transactions.doubt();
+            self.journal.doubt();
             self.compactor.doubt();
+            self.hand_back(now, done);
         }
+        while self.flushes.in_flight == 0
+            && let Some(tag) = self.flushes.done.pop()
+        {
+            self.hand_back(now, Completion { tag, op: BlockOp::Flush, result: Ok(()) });
+        }
+    }
+
+    fn hand_back(&mut self, now: Instant, done: Completion<'m>) {
         match done.tag.0 {
             TAG_READER..TAG_TRANSACTION => {
                 self.reader.handle_completion(untagged(done, TAG_READER));
             }
-            TAG_TRANSACTION..TAG_WATCHER => {
+            TAG_TRANSACTION..TAG_JOURNAL => {
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
+            TAG_JOURNAL..TAG_WATCHER => self.on_journal(now, untagged(done, TAG_JOURNAL)),
             TAG_WATCHER..TAG_LOOKS => self.way.watcher.handle_completion(now, done),
             TAG_LOOKS..TAG_ZEROING => self.on_look(now, done),
             TAG_ZEROING..TAG_COMPACT => self.zeroing.handle_completion(done),

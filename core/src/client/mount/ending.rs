@@ -190,7 +190,8 @@ impl Mount<'_> {
             self.life = Life::Left;
             return self.way.end();
         }
-        let durable = self.transactions.is_idle() && self.items.usage().dirty_items == 0;
+        let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
+        let durable = is_idle && self.items.usage().dirty_items == 0;
         if self.is_still() && self.orphans.is_empty() && durable {
             self.loans.close();
             self.ending.parting = true;
@@ -234,6 +235,7 @@ impl Mount<'_> {
         self.slots.used() == 0
             && (!self.behind || is_active(Mutant::GivenBackUnwritten))
             && self.transactions.in_flight() == 0
+            && self.journal.in_flight() == 0
             && self.zeroing.in_flight() == 0
             && self.compactor.is_idle()
     }

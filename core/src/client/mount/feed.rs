@@ -11,6 +11,7 @@
 //! The server is asked for its root first, once for each page, after the page was asked for. So a
 //! page is never older than one that ended before on another mount: what has left a feed, because
 //! its inode changed again, doesn't come back.
+//! Before that, what was synced on this mount and stands in its journal only is sent.
 //!
 //! # How feeds get on
 //!
@@ -136,16 +137,34 @@ impl Mount<'_> {
         (waits && self.items.usage().dirty_items == 0).then(|| self.feed.last.plus(pause))
     }
 
-    /// Begins a walk: it waits for a root.
+    /// Begins a walk: it waits for a root that has all that was synced here.
     pub(super) fn run_walk(&mut self, at: usize) {
-        let question = self.feed.questions + 1;
+        let park = self.walk_waits_for(self.journal.synced().data);
         let request = &mut self.slots.body(at).request;
         let room = request.lent.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
         match (request.caller.uid, room) {
-            (0, Some(true)) => self.slots.stand(at, Stage::Parked(Park::Feed { question })),
+            (0, Some(true)) => self.slots.stand(at, Stage::Parked(park)),
             (0, Some(false)) => self.finish(at, Err(OpError::Range)),
             (0, None) => self.finish(at, Err(OpError::Invalid)),
             (1.., _) => self.finish(at, Err(OpError::NotPermitted)),
+        }
+    }
+
+    /// What a walk waits for that is to show so many edits of this mount.
+    fn walk_waits_for(&self, edits: u64) -> Park {
+        match edits > self.journal.recorded() {
+            true => Park::Recorded { edits },
+            false => Park::Feed { question: self.feed.questions + 1 },
+        }
+    }
+
+    /// A transaction is recorded: walks go on that have waited for it.
+    pub(super) fn resume_walks(&mut self) {
+        let recorded = self.journal.recorded();
+        while let Some(at) = self.slots.oldest(
+            |stage| matches!(stage, Stage::Parked(Park::Recorded { edits }) if *edits <= recorded),
+        ) {
+            self.slots.stand(at, Stage::Parked(self.walk_waits_for(recorded)));
         }
     }
 

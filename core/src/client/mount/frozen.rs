@@ -18,14 +18,15 @@
 //!   anything else, so who uses the volume after all is noticed about when that begins.
 //! * There is no newer root than the one it was given. What can't be read under that is broken.
 //!
-//! What a mount that has died had made durable is in that root, as a transaction is recorded whole
-//! before it is answered. What it had open or had been lent is of no matter to who only reads.
+//! What mounts had made durable is in that root, or in their journals, whose runs are read as if
+//! they had been replayed. What they had open or had been lent is of no matter to who only reads.
 //!
 //! What this module deliberately doesn't know: how it came to be that nobody uses the volume.
 
 use super::ending::Refusal;
 use super::{Life, Mount};
 use crate::format::quorum::Slot;
+use crate::format::records::ManifestEntry;
 use crate::format::root::Root;
 use crate::format::wire::message::{ManifestRoot, RootNow, Statfs};
 use crate::format::{Seq, Term};
@@ -46,17 +47,25 @@ const LEASE_END: Instant = Instant(u64::MAX);
 
 /// What there is to know of a frozen volume.
 #[derive(Debug, Clone, Copy)]
-pub struct Frozen {
+pub struct Frozen<'m> {
+    logged: &'m [ManifestEntry],
     root: RootNow,
     numbers: Statfs,
 }
 
-impl Frozen {
+impl<'m> Frozen<'m> {
     /// What the newest root of a volume of so many blocks says. Of the transactions that were open,
     /// `open` is the first number that one might still have used, and `lent` are the blocks for
-    /// file data that mounts had and didn't use.
+    /// file data that mounts had and didn't use. `logged` are the runs of the entries that are
+    /// [unreplayed](crate::format::journal::unreplayed), oldest first.
     #[must_use]
-    pub fn new(root: &Root, blocks: u64, open: Option<Seq>, lent: u64) -> Frozen {
+    pub fn new(
+        root: &Root,
+        blocks: u64,
+        open: Option<Seq>,
+        lent: u64,
+        logged: &'m [ManifestEntry],
+    ) -> Frozen<'m> {
         let fields = root.fields();
         let manifest = ManifestRoot {
             commit: root.commit(),
@@ -68,6 +77,7 @@ impl Frozen {
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
         let blocks_free = fields.free_blocks.get().saturating_sub(data_floor(blocks));
         Frozen {
+            logged,
             root: RootNow {
                 root: manifest,
                 seq_stable: Seq(first_open.0.saturating_sub(1)),
@@ -90,16 +100,22 @@ pub(super) struct Stand {
     grants: u64,
 }
 
-impl Mount<'_> {
+impl<'m> Mount<'m> {
     /// Mounts a frozen volume, without a server. To be called on a read-only mount, before anything
     /// else is.
     ///
     /// Says whether there can be such a volume.
-    pub fn freeze(&mut self, now: Instant, frozen: &Frozen) -> bool {
+    pub fn freeze(&mut self, now: Instant, frozen: &Frozen<'m>) -> bool {
         assert!(self.config.read_only, "what is frozen is only read");
         let RootNow { root, seq_stable, seq_open } = frozen.root;
         if self.note_root(&root).is_err() || self.locks.handle_greeting(TERM, false).is_err() {
             return false;
+        }
+        if frozen.logged.iter().any(|run| run.check(self.config.volume.blocks()).is_err()) {
+            return false;
+        }
+        if !is_active(Mutant::FrozenWithoutJournals) {
+            self.reader.overlay(frozen.logged);
         }
         self.feed.learn(seq_stable);
         self.transactions.open(seq_open);

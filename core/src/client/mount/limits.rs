@@ -6,6 +6,8 @@ use crate::client::loans::LoanLimits;
 use crate::client::reader::{ReaderLimits, ReaderLimitsError};
 use crate::client::{fs, items};
 use crate::file_locks;
+use crate::format::journal::JOURNAL_BLOCKS_MIN;
+use crate::format::super_block::Super;
 use crate::lock;
 use crate::lsm::window::WindowLimits;
 use crate::net::{ClientSessionLimits, LineLimits, SessionLimits};
@@ -34,6 +36,8 @@ pub struct MountLimits {
     pub reader: ReaderLimits,
     /// Blocks for file data that are borrowed at a time.
     pub data_blocks: u32,
+    /// Blocks of the journal on a large volume; 0: there is none.
+    pub journal_blocks: u16,
     /// Lock groups of inode numbers: one for each directory that things are made in.
     pub ino_groups: u32,
     /// Of those, how many nobody uses yet after a request.
@@ -153,6 +157,7 @@ impl MountLimits {
             fs,
             reader,
             data_blocks: 256,
+            journal_blocks: 4096,
             ino_groups: 16,
             ino_spare: 2,
             compaction: CompactLimits { at_once: 2, frames: 64 },
@@ -195,6 +200,15 @@ impl MountLimits {
     pub(super) fn dirty(&self) -> DirtyBudget {
         let items::Limits { dirty_items, dirty_chunks, .. } = self.items;
         DirtyBudget { dirty_items, dirty_chunks }
+    }
+
+    /// Blocks of the journal on this volume: a 256th of it at the most, but for the smallest.
+    pub(super) fn journal(&self, volume: &Super) -> u16 {
+        if self.journal_blocks == 0 || !volume.has_journals() {
+            return 0;
+        }
+        let part = u16::try_from(volume.blocks() / 256).unwrap_or(u16::MAX);
+        self.journal_blocks.min(part).max(JOURNAL_BLOCKS_MIN)
     }
 
     /// Who reads only, writes nothing for others either.

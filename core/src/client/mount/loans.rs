@@ -48,7 +48,7 @@ impl Mount<'_> {
             self.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks));
             self.due.room_at = now;
         }
-        if !self.way.session.is_up() || self.ending.parting {
+        if !self.way.session.is_up() || self.ending.parting || !self.journal.is_ready() {
             return;
         }
         if self.loans.is_unsent()
@@ -88,6 +88,7 @@ impl Mount<'_> {
     /// Something was lent.
     pub(super) fn on_lent(&mut self) {
         self.pauses.freeing_until = None;
+        self.lend_journal();
         self.note_loan_done();
     }
 

@@ -33,6 +33,8 @@ pub(super) enum Park {
     Fill { at: Key, range: Range, asked: bool },
     /// A transaction to become durable.
     Durable,
+    /// Its changes to be durable, by the journal or by a transaction.
+    Synced { data_only: bool },
     /// The end of the copying for a snapshot.
     Snapshot,
     /// A lock.
@@ -49,6 +51,8 @@ pub(super) enum Park {
     Space { blocks: u64, until: Instant },
     /// Bytes being set to zero on the device.
     Zeroing,
+    /// A server to have so many edits, which only the journal has, and then what follows.
+    Recorded { edits: u64 },
     /// The answer to this question for a root, and then part of a feed of changes.
     Feed { question: u64 },
     /// That part, which the reader is at.
@@ -338,6 +342,13 @@ impl<'m> Slots<'m> {
     /// Whether any waits for something of this sort.
     pub(super) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
         self.at_work().any(|(_, at)| matches!(&at.stage, Stage::Parked(park) if sort(park)))
+    }
+
+    /// How many do.
+    pub(super) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
+        self.at_work()
+            .filter(|(_, at)| matches!(&at.stage, Stage::Parked(park) if sort(park)))
+            .count()
     }
 
     /// The first time that one waits for.

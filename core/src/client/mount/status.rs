@@ -4,7 +4,7 @@ use super::ending::Refusal;
 use super::slots::Stage;
 use super::{Life, Mount, MountConfig};
 use crate::block::Chaos;
-use crate::client::{compact, items};
+use crate::client::{compact, items, journal};
 use crate::file_locks::FileLock;
 use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo, Seq};
@@ -70,6 +70,8 @@ pub struct Counters {
     pub items_lost: u64,
     /// What was merged for the server.
     pub compaction: compact::Counters,
+    /// What was written into the journal.
+    pub journal: journal::Counters,
 }
 
 impl Mount<'_> {
@@ -115,14 +117,19 @@ impl Mount<'_> {
     /// Whether no transfer of it is under way, by itself or by the platform.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        let transfers = self.transactions.in_flight() > 0 || self.zeroing.in_flight() > 0;
+        let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
+            || self.zeroing.in_flight() > 0;
         !transfers && !self.behind && self.slots.oldest(|stage| *stage == Stage::Moving).is_none()
     }
 
     /// What it has done.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        Counters { compaction: self.compactor.counters(), ..self.counters }
+        Counters {
+            compaction: self.compactor.counters(),
+            journal: self.journal.counters(),
+            ..self.counters
+        }
     }
 
     /// What it was told at its start.

@@ -486,7 +486,7 @@ fn frozen() -> Rig {
     let mut block = Block::ZERO;
     let at = Root::seal(&root, &rig.volume.volume(), CommitNo(1), &mut block);
     let root = Root::open(&block, &rig.volume.volume(), at, rig.volume.blocks()).unwrap();
-    assert!(rig.mount.freeze(rig.now, &Frozen::new(&root, rig.volume.blocks(), None, 0)));
+    assert!(rig.mount.freeze(rig.now, &Frozen::new(&root, rig.volume.blocks(), None, 0, &[])));
     rig
 }
 

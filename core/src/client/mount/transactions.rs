@@ -1,10 +1,13 @@
 //! When a transaction begins.
 //!
-//! One at a time, while the lease lasts, and only when something asks for it:
+//! One at a time, while the lease lasts, between two entries of the journal, and only when
+//! something asks for it:
 //!
 //! | what | why |
 //! |---|---|
-//! | an operation waits for one | fsync, or the dirty budget is used up |
+//! | an operation waits for one | the dirty budget is used up, or it syncs and the journal can't help |
+//! | its half of the journal is nearly full | entries go on in the other |
+//! | a feed is read here | it is to show what was synced |
 //! | a lock is wanted back | what is dirty under it must be durable first |
 //! | half of the dirty budget is used | changes go on while the other half is written |
 //! | what was used or freed nearly fills a transaction | so that no change has to wait |
@@ -60,6 +63,7 @@ impl Mount<'_> {
     /// `before` items were dirty then.
     pub(super) fn has_more_budget(&mut self, now: Instant, before: u32) -> bool {
         while self.transactions.poll_failure().is_some() {
+            self.journal.on_failed();
             self.due.not_before = now.plus(self.config.timing.retry);
         }
         if self.items.usage().dirty_items == 0 {
@@ -75,12 +79,12 @@ impl Mount<'_> {
 
     /// Whether something asks for a transaction, and none has to wait.
     pub(super) fn is_transaction_due(&self, now: Instant) -> bool {
-        if !self.works() || self.suspended || self.due.begins_at() > now {
+        if !self.may_submit() || self.journal.is_writing() || self.due.begins_at() > now {
             return false;
         }
         let (usage, (items_max, chunks_max)) = (self.items.usage(), self.items.dirty_max());
-        self.due.for_lock
-            || self.slots.waits(|park| *park == Park::Durable)
+        self.is_transaction_awaited()
+            || self.journal.is_transaction_wanted()
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || self.loans.is_transaction_wanted()
@@ -88,6 +92,12 @@ impl Mount<'_> {
             || self.dirty_until().is_some_and(|at| at <= now)
             || self.pass_time().is_some_and(|at| at <= now)
             || (self.life == Life::Leaving && usage.dirty_items > 0)
+    }
+
+    fn is_transaction_awaited(&self) -> bool {
+        self.due.for_lock
+            || self.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
+            || self.syncs_need_server()
     }
 
     /// When the oldest change must be made durable.
@@ -109,7 +119,10 @@ impl Mount<'_> {
         if !self.transactions.is_idle() {
             return self.can_send_transaction().then_some(self.due.not_before);
         }
-        let asked = self.due.for_lock || self.slots.waits(|park| *park == Park::Durable);
+        if self.journal.is_writing() {
+            return None;
+        }
+        let asked = self.is_transaction_awaited();
         let times = [self.dirty_until(), self.pass_time()];
         let at = if asked { Some(Instant(0)) } else { times.into_iter().flatten().min() };
         at.map(|at| at.max(self.due.begins_at()))

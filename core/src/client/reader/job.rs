@@ -77,7 +77,7 @@ pub(super) enum State {
 pub(super) struct Job<'m> {
     pub(super) id: RequestId,
     pub(super) state: State,
-    fill: Fill<'m>,
+    pub(super) fill: Fill<'m>,
     pins: Pins<'m>,
     what: What,
     /// Which root it reads.

@@ -472,7 +472,7 @@ fn meaningless_values_are_refused() {
     assert_eq!(refused("request locktell grant", 0, LockRecord::REVOKE), Malformed::Length);
     assert_eq!(refused("request inuse", 16, 0), Malformed::Zero);
     assert_eq!(refused("request transaction", 0, 0), Malformed::Zero);
-    assert_eq!(refused("request transaction", 31, 1), Malformed::Reserved);
+    assert_eq!(refused("request loan", 31, 1), Malformed::Reserved);
     // A run without a number, outside of any volume, with bytes that mean nothing, and with a zone
     // that isn't one.
     assert_eq!(refused("request transaction", 32, 0), Malformed::Value);

@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! * The mark comes first, in one plan with the end of the open transaction. After it, loans go
-//!   into quarantine list by list; a leader that dies meanwhile leaves the rest to the next, which
-//!   finds the mark.
+//! * The mark comes first, in one plan with the end of the open transaction unless a
+//!   [replay](super::replay) is to follow. After that, loans go into quarantine list by list; a
+//!   leader that dies meanwhile leaves the rest to the next, which finds the mark.
 //! * What is quarantined is freed by the client's [farewell](super::farewell), and by nothing else.
 //!
 //! What this module deliberately doesn't know: who is evicted, and what proves that one is gone.
@@ -21,8 +21,10 @@ use zerocopy::{FromBytes, IntoBytes};
 /// How far an eviction is.
 #[derive(Debug, Default)]
 pub(in crate::server) struct EvictState {
-    /// The record says so, and there is no open transaction.
+    /// The record says so.
     pub(in crate::server) marked: bool,
+    /// The open transaction has ended with that.
+    pub(in crate::server) is_closed: bool,
     /// Quarantined lists of the client.
     parts: u16,
     /// Blocks on them.
@@ -32,7 +34,7 @@ pub(in crate::server) struct EvictState {
 }
 
 /// Carries out the next part of an eviction of a client whose open transaction is `seq`. That it is
-/// open no more is said by [`EvictState::marked`].
+/// open no more is said by [`EvictState::is_closed`].
 pub(in crate::server) fn evict(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -57,7 +59,7 @@ pub(in crate::server) fn evict(
     Ok(Progress::More)
 }
 
-/// Marks the record, and ends the open transaction.
+/// Marks the record, and ends the open transaction unless the journal has some of it.
 fn mark(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -74,11 +76,12 @@ fn mark(
     record.state = ClientState::Evicted as u8;
     let mut edits = cx.store.edits();
     edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
-    if seq != Seq(0) {
+    let closes = !record.has_journal() || is_active(Mutant::SeqClosedAtMark);
+    if closes && seq != Seq(0) {
         edits.delete(open_seq(client, seq));
     }
     cx.store.make(&edits, cx.pins)?;
-    (state.marked, state.commit) = (true, commit);
+    (state.marked, state.is_closed, state.commit) = (true, closes, commit);
     Ok(())
 }
 

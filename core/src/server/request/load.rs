@@ -73,7 +73,12 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let lent = &mut cx.scratch.loans[Pool::Data as usize - 1];
     lent.read(client, Pool::Data, trees, cache, cx.pins)?;
     let member = Member::new(client, record.nonce, machine, standing);
-    Ok(Some(Member { is_ghost_over, lent: lent.count(), ..member }))
+    Ok(Some(Member {
+        is_ghost_over,
+        has_journal: record.has_journal(),
+        lent: lent.count(),
+        ..member
+    }))
 }
 
 /// The open transaction that follows this one, whose it is, and its floor.

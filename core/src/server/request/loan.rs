@@ -7,6 +7,7 @@
 //!   what it has.
 //! * What is kept back for runs and merges never goes to files, nor what is wedged between runs:
 //!   that would grind it to splinters.
+//! * A journal is lent once, beside something else, and only of a volume with room to spare.
 //!
 //! What this module deliberately doesn't know: what the space is for, and who might give some back.
 
@@ -17,6 +18,7 @@ use super::{
 use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Stop};
 use crate::format::extent::Extent;
+use crate::format::journal::{JOURNAL_BLOCKS_MIN, JOURNAL_RUN_IDS};
 use crate::format::layout::FIRST_BLKNO;
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, LIST_MAX, Pool};
 use crate::format::run::SEGMENT_BLOCKS;
@@ -38,6 +40,8 @@ use zerocopy::IntoBytes;
 const TAKES_MAX: u32 = 16;
 /// Shorter extents are of no use for runs: a transaction names few.
 const RUN_PIECE_MIN: u64 = 16;
+/// A journal takes no larger part of what is free for files.
+const JOURNAL_PART: u64 = 8;
 
 /// How far a loan request is.
 #[derive(Debug, Default)]
@@ -51,12 +55,21 @@ pub(in crate::server) struct LoanState {
     /// Blocks still to be lent, of data and of runs.
     left: Option<[u64; 2]>,
     takes: u32,
+    /// A journal was looked for.
+    has_sought_journal: bool,
     /// It has found nothing to lend.
     pub(in crate::server) short: Option<Short>,
     /// It waits for nothing, and ends with what it has.
     pub(in crate::server) is_last: bool,
     /// The last commit that it changed something in.
     pub(in crate::server) commit: CommitNo,
+}
+
+impl LoanState {
+    /// Whether the client gets a journal.
+    pub(in crate::server) fn has_journal(&self) -> bool {
+        self.lent.iter().any(|part| part.pool == Pool::Journal as u8)
+    }
 }
 
 /// A loan that has found nothing to lend.
@@ -104,13 +117,18 @@ fn lend(
     let wanted = [request.data_blocks, request.run_blocks].map(u64::from);
     let numbers = request.inodes > 0 || request.run_ids > 0 || !request.returned.is_empty();
     let left = *state.left.get_or_insert(wanted);
+    let wants_journal = request.journal_blocks > 0 && !stored.has_journal();
     if !state.recorded && (numbers || wanted == [0, 0]) {
         exchange(cx, client, request, stored, state)?;
+    } else if state.recorded && wants_journal && !state.has_sought_journal {
+        take_journal(cx, client, request, stored, state)?;
+        state.has_sought_journal = true;
     } else if !take(cx, client, request.number, stored, state, left)? {
         return Ok(Progress::Short);
     }
     let left = state.left.unwrap_or_default();
     let over = left == [0, 0] || state.takes >= 2 * TAKES_MAX || state.lent.is_full();
+    let over = over && (!wants_journal || state.has_sought_journal);
     Ok(if over { Progress::Done } else { Progress::More })
 }
 
@@ -239,6 +257,51 @@ fn take(
     (state.lent, state.recorded, state.left) = (lent, true, Some(left));
     (state.takes, state.commit) = (state.takes + 1, commit);
     Ok(true)
+}
+
+/// Lends a journal, and numbers for its runs, if there is room for one.
+fn take_journal(
+    cx: &mut Context<'_, '_>,
+    client: ClientId,
+    request: &LoanRequest<'_>,
+    mut stored: ClientRecord,
+    state: &mut LoanState,
+) -> Result<(), Halt> {
+    let commit = cx.commit();
+    let Scratch { loans, answer, .. } = &mut *cx.scratch;
+    let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
+    let spare = trees.free.free_blocks().saturating_sub(data_floor(cx.volume_blocks));
+    let wanted = u64::from(request.journal_blocks).min(spare / JOURNAL_PART);
+    // What fits best may be wedged between runs: then the longest there is.
+    let is_clear = |best: &Extent| best.start().plus(wanted) <= run_zone(cx.volume_blocks);
+    let best = trees.free.find(wanted, cache, pins)?.filter(is_clear);
+    let longest = trees.free.find(cx.volume_blocks, cache, pins)?;
+    let Some(whole) = best.or(longest) else { return Ok(()) };
+    let (blocks, _) = whole.split(wanted);
+    if blocks.len() < JOURNAL_BLOCKS_MIN.into() {
+        return Ok(());
+    }
+    let ids = Extent::new(BlockNo(trees.next_run.0), JOURNAL_RUN_IDS.into());
+    let parts = [(Pool::Journal, blocks), (Pool::RunIds, ids)];
+    let mut lent = state.lent.clone();
+    for (loans, (pool, extent)) in loans.iter_mut().zip(parts) {
+        loans.read(client, pool, trees, cache, pins)?;
+        loans.add(extent)?;
+        let part = PoolPart { pool, start: extent.start().0, count: extent.len() as u32 };
+        lent.push(PoolPartRecord::new(part)).expect("it is the second plan");
+    }
+    stored.journal_blocks = (blocks.len() as u16).into();
+    emit_loan(request.number, &lent, answer);
+    let mut edits = cx.store.edits();
+    edits.take(whole, blocks);
+    for (loans, (pool, _)) in loans.iter().zip(parts) {
+        loans.write(client, pool, &mut edits);
+    }
+    keep_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
+    cx.store.make(&edits, cx.pins)?;
+    cx.store.trees.next_run = RunId(ids.end().0);
+    (state.lent, state.commit) = (lent, commit);
+    Ok(())
 }
 
 /// A free extent to lend of, and how many blocks. For files it is the one that fits best, if that

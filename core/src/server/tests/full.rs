@@ -19,7 +19,7 @@ use zerocopy::FromBytes;
 pub(super) fn loan_request(number: u64, blocks: [u32; 2], inodes: u32) -> LoanRequest<'static> {
     let [data_blocks, run_blocks] = blocks;
     let returned = PoolParts::default();
-    LoanRequest { number, data_blocks, run_blocks, inodes, run_ids: 0, returned }
+    LoanRequest { number, data_blocks, run_blocks, inodes, run_ids: 0, journal_blocks: 0, returned }
 }
 
 impl Rig {

@@ -10,6 +10,7 @@
 
 use super::super::Failure;
 use super::super::device::Image;
+use super::super::journals::{self, Journal};
 use super::super::print::Volume;
 use outrider_core::client::mount::Frozen;
 use outrider_core::format::Seq;
@@ -17,11 +18,13 @@ use outrider_core::format::super_block::Super;
 use std::path::Path;
 
 /// Looks for what there is to know.
-pub(super) fn look(path: &Path, found: &Super) -> Result<Frozen, Failure> {
+pub(super) fn look(path: &Path, found: &Super) -> Result<Frozen<'static>, Failure> {
     let volume = Volume { image: Image::open(path)?, found: *found };
     let root = volume.confirmed_root()?;
     // Where these can't be read, files still can.
     let open = volume.first_open(&root).unwrap_or(Some(Seq(0)));
     let lent = volume.lent(&root).unwrap_or(0);
-    Ok(Frozen::new(&root, found.blocks(), open, lent))
+    // Without these, files would be missing that were synced. They live as long as the mount.
+    let logged: Vec<_> = journals::read(&volume, &root)?.iter().flat_map(Journal::runs).collect();
+    Ok(Frozen::new(&root, found.blocks(), open, lent, logged.leak()))
 }

@@ -3,10 +3,13 @@
 //!
 //! What this module deliberately doesn't know: how any of it is found out.
 
+use super::super::journals::Journal;
+use super::super::size;
 use super::leader::Answer;
 use super::verdict::{Picture, State, Verdict};
 use super::voters::Standing;
 use super::words::{Names, plain, span};
+use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
@@ -52,6 +55,7 @@ pub(super) fn page(
     leader: Option<&Leader>,
     picture: &Picture<'_>,
     verdict: &Verdict,
+    journals: &[Journal],
 ) -> String {
     let mut text = headline(verdict);
     let label = match volume.label() {
@@ -83,6 +87,7 @@ pub(super) fn page(
         mounts(&mut text, answer, &picture.names);
         waits(&mut text, answer);
     }
+    self::journals(&mut text, journals, picture);
     if verdict.state == State::Down && answer.is_none() {
         text.push_str("\nWho has mounted it is known to the server that leads.\n");
     }
@@ -106,6 +111,27 @@ fn mounts(text: &mut String, answer: &Answer, names: &Names) {
         };
         let at = names.card(client).map_or(String::new(), |card| plain(card.at()));
         rows.push(vec![client.client.to_string(), names.host(client), at, state]);
+    }
+    text.push('\n');
+    table(text, &rows);
+}
+
+fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
+    if journals.is_empty() {
+        return;
+    }
+    let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
+    let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNSENT"])];
+    for journal in journals {
+        let card = picture.names.cards.iter().find(|card| card.client.get() == journal.client.0);
+        let clock_ms = card.map_or(picture.clock_ms, |card| card.clock_ms.get());
+        let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
+        rows.push(vec![
+            format!("mount {}", journal.client),
+            bytes(journal.blocks.len()),
+            bytes(journal.blocks_filled()),
+            age.map_or("-".to_owned(), |age| span(Duration::from_millis(age))),
+        ]);
     }
     text.push('\n');
     table(text, &rows);

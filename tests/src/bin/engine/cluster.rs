@@ -153,7 +153,8 @@ impl Cluster {
             machine: Machine::default(),
             read_only: false,
         };
-        let limits = MountLimits::DEFAULT;
+        // What is measured is the way to the server's trees.
+        let limits = MountLimits { journal_blocks: 0, ..MountLimits::DEFAULT };
         let mut measure = Arena::measuring();
         drop(Mount::carve(&mut measure, &limits, &config));
         let bytes = measure.bytes_used();

@@ -142,7 +142,8 @@ pub(super) fn device_exchanged() -> Result<(), Violation> {
 }
 
 /// Tells that of a mount whose device is exchanged while it works: what it writes from then on is
-/// on the copy, and must not be taken for durable.
+/// on the copy, and no server takes it for durable. Nor does the mount, from its next transaction
+/// on.
 pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
     let Pair { mut world, volume, copy } = Pair::new()?;
     let violation =
@@ -151,6 +152,7 @@ pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
     call(&mut world, MOUNT, fsync(file))?;
     change(&mut world, file, 2)?;
     world.attach(MOUNT, copy);
+    world.run_until(SECOND * 3 / 2, |_| false)?;
     let asked = begin(&mut world, MOUNT, fsync(file));
     world.run_until(MINUTE, |_| false)?;
     if world.guest(MOUNT).is_some_and(|at: &Platform| at.has_ended(asked)) {

@@ -29,7 +29,8 @@ const TURNS: i64 = 6;
 
 /// Tells the story.
 pub(super) fn change_during_commit() -> Result<(), Violation> {
-    let mut world = mount::calm(13, 2, MountLimits::small());
+    // Without a journal, each fsync is a transaction.
+    let mut world = mount::calm(13, 2, MountLimits { journal_blocks: 0, ..MountLimits::small() });
     let log = Rc::new(RefCell::new(Log::default()));
     world.add_checker(Feeds::new(Rc::clone(&log)));
     let is_mounted = |world: &World, host| {

@@ -71,8 +71,8 @@ record! {
         used: U16,
         /// Extents freed.
         freed: U16,
-        /// Zero.
-        reserved: [u8; 2],
+        /// How many more entries of the client's journal are void with it.
+        entries: U16,
     }
 
     /// Stands before the extents that a transaction's answer lends.
@@ -101,8 +101,10 @@ record! {
         run_ids: U32,
         /// Extents given back.
         returned: U16,
+        /// Blocks wanted for a journal.
+        journal_blocks: U16,
         /// Zero.
-        reserved: [u8; 6],
+        reserved: [u8; 4],
     }
 
     /// Stands before the extents that are lent.
@@ -270,6 +272,12 @@ impl<'p> PoolParts<'p> {
         self.0.iter().map(|part| part.parse().expect("checked when this was made"))
     }
 
+    /// The parts, as they travel.
+    #[must_use]
+    pub fn records(&self) -> &'p [PoolPartRecord] {
+        self.0
+    }
+
     /// How many.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -299,7 +307,7 @@ impl RunRecord {
         RunRecord { entry: *entry, reserved: [0; 8] }
     }
 
-    pub(super) fn parse(&self) -> Result<&ManifestEntry, Malformed> {
+    pub(in crate::format) fn parse(&self) -> Result<&ManifestEntry, Malformed> {
         reserved(&self.reserved)?;
         run_entry(&self.entry)?;
         Ok(&self.entry)
@@ -332,12 +340,14 @@ pub struct Transaction<'p> {
     pub seq: Seq,
     /// The manifest it was written over.
     pub root_commit: CommitNo,
-    runs: &'p [RunRecord],
+    pub(crate) runs: &'p [RunRecord],
     /// What it used of the client's loans of data blocks and inode numbers. Its runs say themselves
     /// which blocks and numbers they have.
     pub used: PoolParts<'p>,
     /// What it freed.
     pub freed: PoolParts<'p>,
+    /// How many more entries of the client's journal are void with it.
+    pub entries: u16,
 }
 
 impl<'p> Transaction<'p> {
@@ -357,7 +367,7 @@ impl<'p> Transaction<'p> {
             return Err(Malformed::Count);
         }
         runs.iter().try_for_each(|run| run.parse().map(|_| ()))?;
-        Ok(Transaction { number, seq, root_commit, runs, used, freed })
+        Ok(Transaction { number, seq, root_commit, runs, used, freed, entries: 0 })
     }
 
     /// The runs. Each can be one of the largest volume; whether it can of this one, is not checked.
@@ -378,13 +388,13 @@ impl<'p> Content<'p> for Transaction<'p> {
 
     fn parse(payload: &'p [u8]) -> Result<Transaction<'p>, Malformed> {
         let (record, rest) = take::<TransactionRecord>(payload)?;
-        reserved(&record.reserved)?;
         let (runs, rest) = take_slice(rest, record.runs, RUNS_MAX)?;
         let (used, rest) = PoolParts::take(rest, record.used, USED_MAX)?;
         let (freed, rest) = PoolParts::take(rest, record.freed, FREED_MAX)?;
         end(rest)?;
         let (seq, root_commit) = (record.seq.into(), record.root_commit.into());
-        Transaction::new(record.number.get(), seq, root_commit, runs, used, freed)
+        let made = Transaction::new(record.number.get(), seq, root_commit, runs, used, freed)?;
+        Ok(Transaction { entries: record.entries.get(), ..made })
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -395,7 +405,7 @@ impl<'p> Content<'p> for Transaction<'p> {
             runs: (self.runs.len() as u16).into(),
             used: (self.used.len() as u16).into(),
             freed: (self.freed.len() as u16).into(),
-            reserved: [0; 2],
+            entries: self.entries.into(),
         });
         to.put(self.runs);
         to.put(self.used.0);
@@ -463,6 +473,9 @@ pub struct LoanRequest<'p> {
     pub inodes: u32,
     /// Run ids wanted.
     pub run_ids: u32,
+    /// Blocks wanted for a journal. They are lent beside something else only, in one extent, and
+    /// the numbers for its runs come next in the answer.
+    pub journal_blocks: u16,
     /// What is given back.
     pub returned: PoolParts<'p>,
 }
@@ -483,6 +496,7 @@ impl<'p> Content<'p> for LoanRequest<'p> {
             run_blocks: record.run_blocks.get(),
             inodes: record.inodes.get(),
             run_ids: record.run_ids.get(),
+            journal_blocks: record.journal_blocks.get(),
             returned,
         })
     }
@@ -495,7 +509,8 @@ impl<'p> Content<'p> for LoanRequest<'p> {
             inodes: self.inodes.into(),
             run_ids: self.run_ids.into(),
             returned: (self.returned.len() as u16).into(),
-            reserved: [0; 6],
+            journal_blocks: self.journal_blocks.into(),
+            reserved: [0; 4],
         });
         to.put(self.returned.0);
     }
@@ -511,6 +526,7 @@ impl<'p> LoanRequest<'p> {
             run_blocks: 1024,
             inodes: 10240,
             run_ids: 100,
+            journal_blocks: 0,
             returned,
         }
     }

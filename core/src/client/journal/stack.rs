@@ -1,0 +1,133 @@
+//! The runs that hold what the open transaction has logged: few, however many entries there were.
+//!
+//! Each entry has one new run. That takes in the runs on top of the stack which are no larger than
+//! it, the way a binary counter carries: so n entries leave about log n runs, and copy each item
+//! about as often. Items come from the cache, where they are dirty; only their keys are kept here.
+//!
+//! # Invariants
+//!
+//! * Of each key that was logged, the topmost run that has it has the version of the last entry.
+//! * There are at most as many runs as a transaction may have.
+//!
+//! What this module deliberately doesn't know: how blocks get to the device.
+
+use crate::arena::{Arena, ArenaFull};
+use crate::client::items::key::FIRST;
+use crate::client::items::{ItemCache, Key, UNLOGGED_MAX};
+use crate::client::run_blocks::RunBlocks;
+use crate::format::RunId;
+use crate::format::block::Volume;
+use crate::format::extent::Extent;
+use crate::format::run::FILTER_ITEMS;
+use crate::format::super_block::Super;
+use crate::format::wire::message::{RUNS_MAX, RunRecord};
+use crate::lsm::build::{BuildSpace, RunBuilder};
+use heapless::Vec;
+
+/// Blocks of a run at the most. It is made in one step, while all changes wait.
+pub(super) const RUN_BLOCKS_MAX: u32 = 64;
+/// Keys of all runs together.
+const KEYS_MAX: u32 = 4 * UNLOGGED_MAX;
+/// So many items fit one block as a rule: to take them in costs the device nothing.
+const ITEMS_FEW: usize = 40;
+
+// One filter block does.
+const _: () = assert!(UNLOGGED_MAX <= FILTER_ITEMS);
+
+/// The changes don't fit. The stack is of no use until it is cleared.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TooMuch;
+
+/// See the module.
+pub(super) struct Stack<'m> {
+    volume: Volume,
+    filter_key: [u8; 16],
+    space: Option<BuildSpace<'m>>,
+    /// Oldest first.
+    runs: Vec<RunRecord, RUNS_MAX>,
+    /// Those of each run, one run after the other.
+    keys: &'m mut [Key],
+}
+
+impl<'m> Stack<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, volume: &Super) -> Result<Stack<'m>, ArenaFull> {
+        Ok(Stack {
+            volume: volume.volume(),
+            filter_key: volume.fields().name_key,
+            space: Some(BuildSpace::carve(arena)?),
+            runs: Vec::new(),
+            keys: arena.slice(KEYS_MAX, |_| FIRST)?,
+        })
+    }
+
+    pub(super) fn runs(&self) -> &[RunRecord] {
+        &self.runs
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.runs.clear();
+    }
+
+    /// Whether little more fits.
+    pub(super) fn is_high(&self) -> bool {
+        self.keys_used() > (KEYS_MAX - UNLOGGED_MAX) as usize
+    }
+
+    fn keys_used(&self) -> usize {
+        self.runs.iter().map(items_of).sum()
+    }
+
+    /// Makes a run, at the beginning of `room`, with all that has changed since the last. Says how
+    /// many blocks it has: none if nothing has.
+    pub(super) fn push(
+        &mut self,
+        items: &mut ItemCache<'_>,
+        id: RunId,
+        room: Extent,
+        blocks: &mut RunBlocks<'m>,
+    ) -> Result<u64, TooMuch> {
+        let used = self.keys_used();
+        let mut count = items.take_unlogged(&mut self.keys[used..]).ok_or(TooMuch)?;
+        if count == 0 {
+            return Ok(0);
+        }
+        while let Some(top) = self.runs.last().map(items_of)
+            && (self.runs.is_full() || takes_in(count, top))
+        {
+            self.runs.pop();
+            count += top;
+        }
+        let first = self.keys_used();
+        let keys = &mut self.keys[first..][..count];
+        keys.sort_unstable();
+        let (room, _) = room.split(RUN_BLOCKS_MAX.into());
+        let (space, filter) = (self.space.take().expect("one run at a time"), [blocks.take()]);
+        let mut builder = RunBuilder::new(&self.volume, &self.filter_key, id, room, space, filter);
+        let mut kept = 0;
+        for at in 0..count {
+            if kept > 0 && keys[kept - 1] == keys[at] {
+                continue;
+            }
+            let Some(item) = items.log(&keys[at]) else { continue };
+            if !blocks.push(&mut builder, &item) {
+                self.space = Some(blocks.abandon(builder));
+                return Err(TooMuch);
+            }
+            keys[kept] = item.key;
+            kept += 1;
+        }
+        let (run, space) = blocks.finish(builder);
+        self.space = Some(space);
+        self.runs.push(RunRecord::new(&run)).expect("room was made");
+        Ok(run.blocks())
+    }
+}
+
+fn items_of(run: &RunRecord) -> usize {
+    run.entry.items.get() as usize
+}
+
+/// Whether a new run of so many items takes in the one below it.
+fn takes_in(new: usize, top: usize) -> bool {
+    new + top <= ITEMS_FEW || (top <= new && new + top <= UNLOGGED_MAX as usize)
+}

@@ -1,0 +1,243 @@
+//! An entry's way to the device: four trips, two of them flushes.
+//!
+//! ```text
+//!          keep_entry       write_entry
+//!   Idle -------------> Kept ----------> Run ---> Flush ---> Entry ---> Seal ---> Idle
+//!     |                                                                  ^
+//!     +-------------------------- flush_data ----------------------------+
+//! ```
+//!
+//! # The bulletin
+//!
+//! A mount may have been evicted without knowing, if its clock has stood still or somebody has
+//! wrongly called it gone. So a leader writes the [`Bulletin`] and then reads the journal, and a
+//! mount writes its entry and then reads the bulletin: one of the two sees what the other wrote.
+//! No clock is asked.
+//!
+//! # Invariants
+//!
+//! * An entry is submitted after a flush that covers its run, and the data of all writes that were
+//!   answered before it was cut.
+//! * It counts after a second flush, and if the bulletin, read after the entry was written, is what
+//!   it was before.
+//! * A bulletin is gone by only if a server has recorded something that the mount asked for after
+//!   it had read that one: the journal's loan, or the transaction that a failure here calls for.
+//! * Nothing is tried again: that is the transaction's part.
+//!
+//! What this module deliberately doesn't know: what an entry holds.
+
+use super::Counters;
+use super::stack::RUN_BLOCKS_MAX;
+use crate::arena::{Arena, ArenaFull};
+use crate::client::fs::Synced;
+use crate::client::run_blocks::{RunBlocks, TAG_WRITES};
+use crate::format::block::Volume;
+use crate::format::journal::{Author, Bulletin, JournalEntry};
+use crate::format::layout::BULLETIN_BLKNO;
+use crate::format::{Block, BlockNo};
+use crate::mutant::{Mutant, is_active};
+use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
+use zerocopy::FromBytes;
+
+const TAG_FLUSH: Tag = Tag(0);
+/// The entry's write, and the bulletin's read.
+const TAG_BLOCK: Tag = Tag(TAG_WRITES + RUN_BLOCKS_MAX as u64);
+
+/// It isn't known to be durable.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Failed;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The bulletin is read for the first time.
+    Starting,
+    Idle,
+    /// There is an entry, for which nobody waits.
+    Kept,
+    /// Its run is written.
+    Run,
+    /// That, and file data, are flushed.
+    Flush,
+    /// It is written itself.
+    Entry,
+    /// The device is flushed, and the bulletin read beside that.
+    Seal,
+}
+
+/// See the module.
+pub(super) struct Writer<'m> {
+    volume: Volume,
+    phase: Phase,
+    /// Requests of this phase that were given out, and that have come back.
+    asked: u32,
+    ended: u32,
+    has_failed: bool,
+    pub(super) run: RunBlocks<'m>,
+    /// The entry, then the bulletin; none while the device has it.
+    block: Option<&'m mut Block>,
+    blkno: BlockNo,
+    /// What is durable if all goes well.
+    goal: Synced,
+    /// As it was read last. Only its bytes count: there may be none yet.
+    bulletin: Option<Bulletin>,
+    pub(super) counters: Counters,
+}
+
+impl<'m> Writer<'m> {
+    pub(super) const TAGS: u64 = TAG_BLOCK.0 + 1;
+
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        volume: Volume,
+        is_wanted: bool,
+    ) -> Result<Writer<'m>, ArenaFull> {
+        Ok(Writer {
+            volume,
+            phase: if is_wanted { Phase::Starting } else { Phase::Idle },
+            asked: 0,
+            ended: 0,
+            has_failed: false,
+            // One is needed to end a run.
+            run: RunBlocks::carve(arena, RUN_BLOCKS_MAX + 1)?,
+            block: arena.one(Block::ZERO)?,
+            blkno: BlockNo(0),
+            goal: Synced::default(),
+            bulletin: None,
+            counters: Counters::default(),
+        })
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.phase != Phase::Starting
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        !matches!(self.phase, Phase::Starting | Phase::Idle | Phase::Kept)
+    }
+
+    pub(super) fn has_entry(&self) -> bool {
+        self.phase == Phase::Kept
+    }
+
+    pub(super) fn in_flight(&self) -> u32 {
+        self.asked - self.ended
+    }
+
+    /// Takes an entry that has so many edits, and whose new run is in `run`.
+    pub(super) fn keep_entry(
+        &mut self,
+        entry: &JournalEntry<'_>,
+        blkno: BlockNo,
+        author: &Author,
+        edits: u64,
+    ) {
+        assert_eq!(self.phase, Phase::Idle);
+        entry.seal(self.block.as_mut().expect("it is idle"), &self.volume, blkno, author);
+        (self.phase, self.blkno, self.goal) = (Phase::Kept, blkno, Synced::whole(edits));
+    }
+
+    /// Forgets an entry for which nobody has waited, if there is one.
+    pub(super) fn drop_entry(&mut self) {
+        if self.has_entry() {
+            self.run.clear();
+            self.phase = Phase::Idle;
+        }
+    }
+
+    pub(super) fn write_entry(&mut self) {
+        self.enter(Phase::Run);
+    }
+
+    pub(super) fn flush_data(&mut self, edits: u64) {
+        self.goal = Synced { all: 0, data: edits };
+        self.enter(Phase::Seal);
+    }
+
+    pub(super) fn doubt(&mut self) {
+        self.has_failed = true;
+    }
+
+    fn enter(&mut self, phase: Phase) {
+        (self.phase, self.asked, self.ended, self.has_failed) = (phase, 0, 0, false);
+    }
+
+    /// How many requests this phase has.
+    fn requests(&self) -> u32 {
+        match self.phase {
+            Phase::Idle | Phase::Kept => 0,
+            Phase::Starting | Phase::Flush | Phase::Entry => 1,
+            Phase::Run => self.run.len as u32,
+            Phase::Seal if is_active(Mutant::LoggedBeforeFlush) => 1,
+            Phase::Seal => 2,
+        }
+    }
+
+    pub(super) fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
+        if self.asked == self.requests() {
+            return None;
+        }
+        let of_block = |op| BlockRequest { tag: TAG_BLOCK, op };
+        let request = match (self.phase, self.asked) {
+            (Phase::Idle | Phase::Kept, _) => return None,
+            (Phase::Run, _) => self.run.poll()?,
+            (Phase::Entry, _) => of_block(BlockOp::Write(self.blkno, self.block.take()?)),
+            (Phase::Starting, _) | (Phase::Seal, 0) => {
+                of_block(BlockOp::Read(BULLETIN_BLKNO, self.block.take()?))
+            }
+            (Phase::Flush | Phase::Seal, _) => BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush },
+        };
+        self.asked += 1;
+        Some(request)
+    }
+
+    /// Takes note of a finished request. If the way ends with it: how.
+    pub(super) fn handle_completion(
+        &mut self,
+        done: Completion<'m>,
+    ) -> Option<Result<Synced, Failed>> {
+        self.take_back(done);
+        if self.ended < self.requests() {
+            return None;
+        }
+        let (next, outcome) = match self.phase {
+            Phase::Starting => (Phase::Idle, None),
+            _ if self.has_failed => (Phase::Idle, Some(Err(Failed))),
+            Phase::Run if is_active(Mutant::EntryBeforeFlush) => (Phase::Entry, None),
+            Phase::Run => (Phase::Flush, None),
+            Phase::Flush => (Phase::Entry, None),
+            Phase::Entry => (Phase::Seal, None),
+            Phase::Seal => (Phase::Idle, Some(Ok(self.goal))),
+            Phase::Idle | Phase::Kept => unreachable!("nothing was asked"),
+        };
+        match outcome {
+            Some(Ok(synced)) => self.counters.entries += u64::from(synced.all > 0),
+            Some(Err(Failed)) => self.counters.failures += 1,
+            None => {}
+        }
+        self.run.clear();
+        self.enter(next);
+        outcome
+    }
+
+    fn take_back(&mut self, Completion { tag, op, result }: Completion<'m>) {
+        self.ended += 1;
+        self.has_failed |= result.is_err();
+        match op {
+            BlockOp::Flush => self.counters.flushes += 1,
+            BlockOp::Write(_, block) => {
+                self.counters.blocks += 1;
+                match tag {
+                    TAG_BLOCK => self.block = Some(block),
+                    Tag(_) => drop(self.run.handle(tag, block, result.is_ok())),
+                }
+            }
+            BlockOp::Read(_, block) => {
+                if let (Ok(()), Ok((read, _))) = (result, Bulletin::read_from_prefix(&block.0)) {
+                    let is_new = self.bulletin.replace(read) != Some(read);
+                    self.has_failed |= is_new && !is_active(Mutant::BulletinIgnored);
+                }
+                self.block = Some(block);
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Which entries count, and bytes that are none.
+
+extern crate std;
+
+use super::*;
+use crate::format::Ino;
+use crate::format::key::Key;
+use crate::format::records::{ManifestEntry, Pool};
+use crate::format::wire::message::PoolPart;
+use crate::mutant::activate;
+use std::vec::Vec;
+
+const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9 };
+const START: BlockNo = BlockNo(1000);
+const AUTHOR: Author = Author { client: ClientId(3), nonce: [5; 16] };
+
+/// An entry with as much as it may have.
+fn sealed(at: usize, (base, number): (u64, u64), author: &Author) -> Block {
+    let mut run = ManifestEntry::new_zeroed();
+    (run.run, run.blkno, run.items) = (1.into(), 1004.into(), 1.into());
+    (run.item_blocks, run.index_blocks) = (1.into(), 1.into());
+    run.zones[2].append(&Key::inode(Ino(1)).into());
+    let runs = &[RunRecord::new(&run); RUNS_MAX];
+    let part = PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 1 });
+    let parts = [part; ENTRY_EXTENTS_MAX];
+    let [used, freed] = [&parts[..3], &parts[3..]].map(|parts| PoolParts::new(parts).unwrap());
+    let entry = JournalEntry { number, base, since_ms: 77, runs, used, freed };
+    let mut block = Block::ZERO;
+    entry.seal(&mut block, &VOLUME, START.plus(at as u64), author);
+    assert_eq!(JournalEntry::parse(&block.0, &author.nonce), Ok(entry));
+    block
+}
+
+fn journal(author: &Author) -> [Block; 4] {
+    core::array::from_fn(|at| sealed(at, [(2, 6), (2, 5), (6, 8), (6, 9)][at], author))
+}
+
+fn numbers(blocks: &[Block; 4], void: u64) -> Vec<u64> {
+    let (nonce, entries_void) = (AUTHOR.nonce, void.into());
+    let record = ClientRecord { nonce, entries_void, ..ClientRecord::new_zeroed() };
+    let entries = unreplayed(blocks.each_ref(), &VOLUME, START, (AUTHOR.client, &record));
+    entries.map(|entry| entry.number).collect()
+}
+
+#[test]
+fn of_each_transaction_the_newest_entry_counts_that_follows_what_is_recorded() {
+    let mut blocks = journal(&AUTHOR);
+    assert_eq!(numbers(&blocks, 2), [6, 9]);
+    assert_eq!(numbers(&blocks, 6), [9]);
+    assert_eq!(numbers(&blocks, 9), []);
+    assert_eq!(numbers(&blocks, 1), [], "the volume has gone back to an older root");
+    blocks[3].0[4000] ^= 1;
+    assert_eq!(numbers(&blocks, 2), [6, 8]);
+    blocks[0].0[4000] ^= 1;
+    assert_eq!(numbers(&blocks, 2), [5], "nothing is put on top of what is missing");
+}
+
+#[test]
+fn entries_of_other_mounts_are_none() {
+    assert_eq!(numbers(&journal(&Author { client: ClientId(2), ..AUTHOR }), 2), []);
+    // A volume that has gone back to an older root gives a client's number out again.
+    let namesake = journal(&Author { nonce: [6; 16], ..AUTHOR });
+    assert_eq!(numbers(&namesake, 2), []);
+    activate(Some(Mutant::ForeignEntryTaken));
+    let taken = numbers(&namesake, 2);
+    activate(None);
+    assert_eq!(taken, [6, 9]);
+}
+
+#[test]
+fn whatever_byte_is_changed_an_entry_keeps_its_bounds_or_is_refused() {
+    let good = sealed(0, (2, 6), &AUTHOR);
+    for (at, byte) in (0..BLOCK_BYTES).flat_map(|at| [(at, 0), (at, 9), (at, 255)]) {
+        let mut bytes = good.0;
+        bytes[at] = byte;
+        if let Ok(entry) = JournalEntry::parse(&bytes, &AUTHOR.nonce) {
+            assert!(entry.base < entry.number && (1..=RUNS_MAX).contains(&entry.runs.len()));
+            assert!(entry.used.iter().chain(entry.freed.iter()).count() <= ENTRY_EXTENTS_MAX);
+            assert!(entry.runs.iter().all(|run| run.entry.range().is_some()));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! An operator who says of a mount that it is gone, until a leader takes the word.
+//!
+//! What this module deliberately doesn't know: whether it is true.
+
+use super::caller::Caller;
+use crate::node::{Boot, Guest, Program};
+use crate::rng::Rng;
+use outrider_core::arena::Arena;
+use outrider_core::client::mount::MountLimits;
+use outrider_core::format::ClientId;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::greeting::{Machine, Role};
+use outrider_core::format::wire::message::{ClientRequest, Gone, Outcome};
+use outrider_core::net::Incoming;
+use outrider_core::node::{Action, Event, More, Node};
+use outrider_hal::{Instant, StreamId};
+use std::collections::VecDeque;
+
+/// The operator's program.
+pub(super) struct Word {
+    pub(super) volume: Super,
+    /// Of whom it speaks.
+    pub(super) client: ClientId,
+}
+
+/// Its node.
+pub(super) struct Operator {
+    caller: Caller,
+    entropy: Rng,
+    actions: VecDeque<Action<'static>>,
+    client: ClientId,
+    has_asked: bool,
+    /// Nothing of the mount is left.
+    pub(super) is_heard: bool,
+}
+
+impl Word {
+    fn carve(&self, arena: &mut Arena<'static>) -> Caller {
+        let limits = MountLimits::small().session;
+        Caller::carve(arena, &limits, &self.volume, Role::Status, [1; 16], Machine::default())
+    }
+}
+
+impl Program for Word {
+    fn region_bytes(&self) -> usize {
+        let mut arena = Arena::measuring();
+        self.carve(&mut arena);
+        arena.bytes_used()
+    }
+
+    fn start(&self, boot: Boot) -> Box<dyn Guest> {
+        let caller = self.carve(&mut Arena::new(boot.region).expect("regions are aligned"));
+        let (entropy, actions, client) = (boot.entropy, VecDeque::new(), self.client);
+        Box::new(Operator { caller, entropy, actions, client, has_asked: false, is_heard: false })
+    }
+}
+
+impl Node<'static> for Operator {
+    fn handle(&mut self, now: Instant, event: Event<'static>) {
+        self.caller.handle(now, event, &mut self.entropy, &mut self.actions);
+    }
+
+    fn step(&mut self, now: Instant) -> More {
+        self.caller.step(now, &mut self.actions);
+        let session = &mut self.caller.session;
+        while session.poll_event().is_some() {}
+        if let Some(Incoming::Answer(_, outcome)) = session.head() {
+            self.is_heard = matches!(outcome, Outcome::Done(_));
+            self.has_asked = self.is_heard;
+            let ticket = session.take(now).expect("it is at the head");
+            session.recorded(ticket);
+        }
+        if session.is_up() && !self.has_asked {
+            let word = ClientRequest::Fence(Gone { client: self.client, nonce: None });
+            self.has_asked = session.request(&word).is_ok();
+        }
+        session.step(now);
+        self.caller.dial(now, &mut self.actions);
+        self.caller.poll_requests(now, &mut self.actions);
+        More::No
+    }
+
+    fn poll_action(&mut self) -> Option<Action<'static>> {
+        self.actions.pop_front()
+    }
+
+    fn poll_timeout(&self) -> Option<Instant> {
+        self.caller.poll_timeout()
+    }
+
+    fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
+        self.caller.session.recv_space(stream)
+    }
+
+    fn send_bytes(&self, stream: StreamId) -> &[u8] {
+        self.caller.session.send_bytes(stream)
+    }
+}
