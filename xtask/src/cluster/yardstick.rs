@@ -35,7 +35,7 @@ use systems::System;
 #[command(name = "cargo xtask bench mount", about = "Measures a mount beside other file systems")]
 struct Options {
     /// Only groups of phases with one of these words in their names: names,
-    /// directories, small, fresh, mounts, one, large, transfers.
+    /// directories, small, synced, fresh, mounts, one, large, transfers.
     phases: Vec<String>,
     /// How often each phase is measured.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -101,6 +101,9 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     }
     drop(systems);
     figures.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
+    if let Ok(took) = phases::bare_sync(&scratch.0.join("bare"), time) {
+        println!("  the bare disk writes and flushes 4 KiB in {} us", took.as_micros());
+    }
     Ok(())
 }
 

@@ -73,6 +73,7 @@ const PAIRS: &[Step] = &[
     step("rename", Extent::Repeats, rename),
     step("unlink", Extent::Ends, unlink),
 ];
+const SYNCED: Step = step("create, 4 KiB, fsync", Extent::Grows, write_durable);
 /// Transfers of one phase, in MiB.
 const LARGE_MIB: u64 = 64;
 const MIB: usize = 1 << 20;
@@ -110,9 +111,15 @@ pub(super) const CHAINS: &[Chain] = &[
         steps: &[
             step("create, write 4 KiB, close", Extent::Grows, write_small),
             step("open, read 4 KiB, close", Extent::Repeats, read_small),
-            step("the first, synced", Extent::Grows, write_durable),
         ],
     },
+    Chain {
+        name: "small files, synced",
+        threads: FEW_AND_MANY,
+        spread: Spread::Directories,
+        steps: &[SYNCED, step("overwrite, fdatasync", Extent::Repeats, overwrite_durable)],
+    },
+    Chain { name: "four mounts, synced", threads: &[4], spread: Spread::Mounts, steps: &[SYNCED] },
     Chain {
         name: "fresh mount",
         threads: &[1],
@@ -212,7 +219,7 @@ pub(super) struct Place {
     below: Option<PathBuf>,
     thread: usize,
     /// A file that stays open.
-    direct: Option<OwnedFd>,
+    kept: Option<OwnedFd>,
     memory: Vec<u8>,
     drawn: u64,
 }
@@ -226,7 +233,7 @@ impl Place {
         }
         let dir = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let memory = vec![b'x'; MIB + PAGE];
-        Ok(Place { dir, below, thread, direct: None, memory, drawn: thread as u64 })
+        Ok(Place { dir, below, thread, kept: None, memory, drawn: thread as u64 })
     }
 
     fn name(&self, number: u64) -> String {
@@ -336,6 +343,27 @@ fn write_durable(place: &mut Place, number: u64) -> Result<u64> {
     fsync(file).map(|()| 1)
 }
 
+fn overwrite_durable(place: &mut Place, _: u64) -> Result<u64> {
+    if place.kept.is_none() {
+        place.kept = Some(place.open(&place.name(0), OFlags::WRONLY)?);
+    }
+    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
+    pwrite(file, &place.memory[..PAGE], 0)?;
+    fs::fdatasync(file).map(|()| 1)
+}
+
+/// How long the disk below all file systems takes to write a block and flush it, in a new file.
+pub(super) fn bare_sync(path: &Path, time: Duration) -> io::Result<Duration> {
+    let file = openat(CWD, path, NEW | OFlags::DIRECT, Mode::from_raw_mode(0o600))?;
+    let (mut memory, begun, mut count) = (vec![0; MIB + PAGE], Instant::now(), 0);
+    while count == 0 || begun.elapsed() < time {
+        pwrite(&file, &aligned(&mut memory)[..PAGE], 0)?;
+        fs::fdatasync(&file)?;
+        count += 1;
+    }
+    Ok(begun.elapsed() / count)
+}
+
 fn read_small(place: &mut Place, number: u64) -> Result<u64> {
     let file = place.open(&place.name(number), OFlags::RDONLY)?;
     pread(file, &mut place.memory[..PAGE], 0).map(|_| 1)
@@ -369,20 +397,20 @@ fn forget(file: impl AsFd) -> Result<()> {
 
 fn read_direct(place: &mut Place, _: u64) -> Result<u64> {
     let at = prepare_direct(place)?;
-    let file = place.direct.as_ref().ok_or(Errno::BADF)?;
+    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
     pread(file, &mut aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
 }
 
 fn write_direct(place: &mut Place, _: u64) -> Result<u64> {
     let at = prepare_direct(place)?;
-    let file = place.direct.as_ref().ok_or(Errno::BADF)?;
+    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
     pwrite(file, &aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
 }
 
 /// What a write costs that doesn't go to the place of what it replaces.
 fn write_anew(place: &mut Place, _: u64) -> Result<u64> {
     let at = prepare_direct(place)?;
-    let file = place.direct.as_ref().ok_or(Errno::BADF)?;
+    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fs::fallocate(file, hole, at, PAGE as u64)?;
     pwrite(file, &aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
@@ -390,8 +418,8 @@ fn write_anew(place: &mut Place, _: u64) -> Result<u64> {
 
 /// Opens the file, once, and draws a place in it.
 fn prepare_direct(place: &mut Place) -> Result<u64> {
-    if place.direct.is_none() {
-        place.direct = Some(place.open(LARGE, OFlags::RDWR | OFlags::DIRECT)?);
+    if place.kept.is_none() {
+        place.kept = Some(place.open(LARGE, OFlags::RDWR | OFlags::DIRECT)?);
     }
     // Knuth's multiplier for linear congruences: the upper bits are random enough.
     place.drawn = place.drawn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

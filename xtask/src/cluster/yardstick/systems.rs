@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// Bytes of a disk, in MiB.
 const DISK_MIB: usize = 1024;
-const MOUNTS: usize = 2;
+const MOUNTS: usize = 4;
 /// Time for a file system to be there.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -41,7 +41,7 @@ enum Kind {
 }
 
 impl System {
-    /// A volume of this program, with one server and two mounts.
+    /// A volume of this program, with one server and four mounts.
     pub(super) fn outrider(name: &str, program: &Path, dir: &Path) -> Result<System, Failure> {
         let path = fill(dir)?;
         volume::make(program, &path, &format!("{DISK_MIB}M"), 1, &[])?;
