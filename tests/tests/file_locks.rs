@@ -16,6 +16,7 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -136,11 +137,13 @@ fn who_would_wait_for_himself_is_told() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mounts, at) = two(&volume);
+    let both = Arc::new(Barrier::new(2));
     let [one, other] = [(0, "one", "other"), (1, "other", "one")].map(|(host, first, second)| {
         let (first, second) = (open(&at[host], first), open(&at[host], second));
+        let both = Arc::clone(&both);
         thread::spawn(move || {
             wait_for_span(&first, libc::F_WRLCK, 0, 1).unwrap();
-            thread::sleep(HALF_SECOND);
+            both.wait();
             let waited = wait_for_span(&second, libc::F_WRLCK, 0, 1);
             // Closing them lets the other go on.
             drop((first, second));

@@ -470,6 +470,7 @@ fn who_writes_to_a_file_at_the_same_time_spoils_nothing_of_others() {
 fn many_threads_work_at_once_and_wait_for_a_slot() {
     let Some(rig) = rig(1, 2) else { return };
     let threads: usize = 12;
+    rig.cores(|cores| cores.full = true);
     thread::scope(|scope| {
         for thread in 0..threads {
             let at = &rig.ats[0];
@@ -487,9 +488,14 @@ fn many_threads_work_at_once_and_wait_for_a_slot() {
                 fs::remove_dir(&dir).unwrap();
             });
         }
+        while rig.cores(|cores| cores.refused) == 0 {
+            thread::sleep(Duration::from_millis(1));
+        }
+        rig.cores(|cores| cores.full = false);
+        // The next request takes along those that wait.
+        rustix::fs::statvfs(&rig.ats[0]).unwrap();
     });
     assert_eq!(fs::read_dir(&rig.ats[0]).unwrap().count(), 0);
-    assert!(rig.cores(|cores| cores.refused) > 0, "nobody has waited");
     let counters = counters(&rig);
     assert_eq!(counters["fuse.mkdir"], threads as u64);
     assert!(counters["sink.queued"] > 0 && counters["mount.commits"] > 0);

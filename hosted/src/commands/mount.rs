@@ -99,7 +99,7 @@ const VALID_PART: u32 = 20;
 /// port alone is one of this host that no other reaches;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
-/// cache, to have the kernel remember names and attributes until another host changes them;
+/// nocache, to have the kernel ask each time, not remember until another host changes something;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;

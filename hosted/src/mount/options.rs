@@ -80,7 +80,7 @@ impl Default for MountOptions {
             quorum_slot: None,
             fence: None,
             witness: true,
-            cache: false,
+            cache: true,
             idmap: false,
             metrics: None,
             tells_from: None,
