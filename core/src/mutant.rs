@@ -163,6 +163,16 @@ mutants! {
     ValidityPastLease,
     /// A mount that ends gives its locks back at once, though its kernel goes by what it was told.
     DeathToldAtOnce,
+    /// A lock is given back while the kernel has pages that were read under it.
+    PagesOutliveLock,
+    /// Pages are read under a lock whose pages are being recalled.
+    PagesReadInRecall,
+    /// Pages that may be stored into are read under a lock that others have too.
+    StoresUnderRead,
+    /// Who waits for a lock to read pages keeps others from writing those of the same file.
+    PagesWaitInFile,
+    /// Requests that wait for a lock leave no slot for writing the pages that it waits for.
+    NoSlotForPages,
     /// A kernel goes by a name that it has moved, after the lock of where it is now was given back.
     MovedNameKept,
     /// Who changes names in a directory waits for a lock while names there are to be forgotten.

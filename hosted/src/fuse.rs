@@ -19,10 +19,10 @@
 //!   it is being killed, so a mount whose requests may wait for another host must be told. An
 //!   interrupt that overtakes its request is sent back to the kernel, which repeats it.
 //! * The kernel goes by names and attributes for as long as an answer [says](Replies::reply_for);
-//!   the shortest time it takes for up to [two ticks](believed) of its clock. A mount keeps the
-//!   locks they were read under until that is over, or until it has made the kernel forget. Files
-//!   are opened for direct I/O, and there is no write-back cache. Two mounts then see each other's
-//!   files like two processes on one host, but for what is said below of mappings and sizes.
+//!   the shortest time it takes for up to two ticks of its clock. A mount keeps the
+//!   locks they were read under until that is over, or until it has made the kernel forget. So it
+//!   does for pages. Writes go past these, and there is no write-back cache. Two mounts then see
+//!   each other's files like two processes on one host, but for what is said below of sizes.
 //!
 //! # Why not a library
 //!
@@ -55,17 +55,9 @@
 //! | POSIX_ACL, if the volume has access control lists | the kernel checks who may do what by them, too. It forgets them with the attributes |
 //! | POSIX_LOCKS, FLOCK_LOCKS, unless told otherwise | what a program locks is locked on all hosts |
 //! | ALLOW_IDMAP, if asked for | others can mount it again with other owners. The kernel then says who asks only when something is made |
+//! | AUTO_INVAL_DATA, if files are read through pages | each read(2) needs attributes that hold, so it ends with them when the mount has died |
+//! | not ASYNC_DIO | the parts of one asynchronous append would be under way together, and could be placed in another order |
 //! | not WRITEBACK_CACHE | it trusts the size and times it has |
-//!
-//! # mmap
-//!
-//! Pages of a mapping are in the kernel although the file is opened for direct I/O. On one mount
-//! that can't be seen: a read flushes dirty pages first, and a write drops them. On two mounts: a
-//! page that was touched once shows later changes of the other mount only after the file was opened
-//! again (which drops its pages) or written through this mount; what is stored through a shared
-//! mapping reaches the other mount at msync, munmap, or when the kernel writes back, page by page,
-//! and a page overwrites whatever the other mount has written to it meanwhile. A program that
-//! shares a mapping between hosts must not rely on more than it could over NFS.
 //!
 //! # Sizes
 //!
@@ -77,7 +69,7 @@
 //! | appends | the mount places what is appended. The file position after that is still the kernel's: who asks for it (`lseek(fd, 0, SEEK_CUR)`) while another host appends too may be told a smaller number |
 //! | writes with RWF_APPEND to a file that isn't open for appending | the kernel places it, and what another host has appended meanwhile is written over: open the file with O_APPEND |
 //! | writes asynchronously, and fails | it cuts the file back to that size. The mount refuses to, see `mount::failed_writes` |
-//! | reads asynchronously (native AIO, io_uring), or copies by copy_file_range | what another host has appended since isn't read before the file is looked at again, by fstat for instance |
+//! | copies by sendfile, splice or copy_file_range, or touches a mapping; or reads asynchronously (native AIO, io_uring) past the pages | what another host has appended since isn't read before the file is looked at again, by fstat for instance |
 //!
 //! What this module deliberately doesn't know: what a request does.
 
@@ -97,11 +89,11 @@ mod mounting;
 mod notify;
 mod wire;
 
-pub use abandoned::wind_up;
+pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
-pub use caller::{Ids, Reach, have_heard, is_ending, is_member, is_truncating, reach};
+pub use caller::{Ids, Reach, have_heard, have_run, is_ending, is_member, is_truncating, reach};
+pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
-pub use encode::believed;
 pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 

@@ -43,6 +43,7 @@
 //! What this module deliberately doesn't know: what an operation does, and who drives the core.
 
 mod beliefs;
+mod crew;
 mod data;
 mod failed_writes;
 mod front_end;
@@ -51,6 +52,7 @@ mod latency;
 mod memory;
 mod movers;
 mod options;
+mod pages;
 mod queries;
 mod report;
 

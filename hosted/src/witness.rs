@@ -42,7 +42,7 @@
 //!   it, [`watch`] gives that name: nothing of it is under way any more, which is proof for the
 //!   leader.
 //! * It holds a mount's connection to the kernel too, where the system lets it, and
-//!   [winds that up](crate::fuse::wind_up) when the mount has ended.
+//!   [winds that up](crate::fuse::Spare::wind_up) when the mount has ended, or can't without that.
 //!
 //! # What it doesn't give
 //!
@@ -58,6 +58,7 @@
 //! absolute times of `CLOCK_BOOTTIME`, which both read.
 
 use crate::clock::BootClock;
+use crate::fuse::{Connection, Spare};
 use crate::pause::missed;
 use crate::report::{hand_on, warn};
 use outrider_core::format::ClientId;
@@ -65,15 +66,13 @@ use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use rustix::process::{
-    Pid, PidfdFlags, PidfdGetfdFlags, Signal, getppid, pidfd_getfd, pidfd_open, pidfd_send_signal,
-};
+use rustix::process::{Pid, PidfdFlags, Signal, getppid, pidfd_open, pidfd_send_signal};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -91,6 +90,9 @@ const LATE: Duration = Duration::from_secs(1);
 /// How long a node may then take to report. It looks at its clock within a second: see
 /// [`wait`](crate::wait::wait).
 const AWAKE_FOR: Duration = Duration::from_secs(3);
+
+/// How often it is looked whether a mount has been killed and can't end. Nothing tells of that.
+const DYING_LOOK: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// How long after the end of its lease a node may take to say that it has stopped acting. Others
 /// take a lease for over a quarter of its length after its end, less what clocks may drift.
@@ -146,7 +148,7 @@ enum Message {
     Stands(Report),
     Named(Name),
     Left,
-    Mounted(RawFd),
+    Mounted(Connection),
 }
 
 /// Bytes of a message in the pipe: small enough to be written whole or not at all.
@@ -160,7 +162,9 @@ impl Message {
             Message::Stands(Report::Suspended(since)) => (2, since.0, [0; 16]),
             Message::Named(Name { client, nonce }) => (3, client.0, nonce),
             Message::Left => (4, 0, [0; 16]),
-            Message::Mounted(fd) => (5, fd as u64, [0; 16]),
+            Message::Mounted(Connection { fd, number }) => {
+                (5, fd as u64, u128::from(number).to_le_bytes())
+            }
         };
         let mut bytes = [0; MESSAGE_BYTES];
         bytes[..8].copy_from_slice(&kind.to_le_bytes());
@@ -183,7 +187,11 @@ impl Message {
                 Some(Message::Named(Name { client, nonce }))
             }
             4 => Some(Message::Left),
-            5 => number.try_into().ok().map(Message::Mounted),
+            5 => {
+                let (fd, number) =
+                    (number.try_into().ok()?, u32::from_le_bytes(*nonce.first_chunk()?));
+                Some(Message::Mounted(Connection { fd, number }))
+            }
             _ => None,
         }
     }
@@ -280,13 +288,13 @@ impl Witness {
         Ok(())
     }
 
-    /// Tells which descriptor is the mount's connection to the kernel, if that was not told yet.
+    /// Tells which is the mount's connection to the kernel, if that was not told yet.
     /// Doesn't wait.
     ///
     /// # Errors
     ///
     /// Those of [`report`](Self::report).
-    pub fn share(&mut self, connection: RawFd) -> io::Result<()> {
+    pub fn share(&mut self, connection: Connection) -> io::Result<()> {
         if !self.shared {
             self.say(Message::Mounted(connection))?;
             self.shared = true;
@@ -333,7 +341,7 @@ struct Watch {
     due: Option<Instant>,
     name: Option<Name>,
     /// A mount's connection to the kernel.
-    kernel: Option<OwnedFd>,
+    kernel: Option<Spare>,
     /// The node holds the other end of the pipe.
     connected: bool,
     killed: bool,
@@ -364,14 +372,21 @@ pub fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Re
     while watch.wait(&reports)? {
         watch.read(&mut reports)?;
         watch.judge(pid)?;
+        watch.kernel.iter().filter(|_| is_dying(pid)).for_each(Spare::wind_up);
     }
-    watch.kernel.take().into_iter().for_each(crate::fuse::wind_up);
+    watch.kernel.take().iter().for_each(Spare::wind_up);
     if watch.killed {
         warn(&format!("process {pid} has ended, and with it all that it did"));
     }
     // What it had said last, before anybody looked.
     watch.read(&mut reports)?;
     Ok(watch.name)
+}
+
+/// Whether the first thread of the process has ended.
+fn is_dying(pid: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('Z'))
 }
 
 impl Watch {
@@ -393,7 +408,7 @@ impl Watch {
         if self.connected {
             fds.push(PollFd::new(reports, PollFlags::IN));
         }
-        match poll(&mut fds, None) {
+        match poll(&mut fds, self.kernel.as_ref().map(|_| &DYING_LOOK)) {
             Ok(_) | Err(Errno::INTR) => Ok(fds[0].revents().is_empty()),
             Err(error) => Err(error.into()),
         }
@@ -414,9 +429,8 @@ impl Watch {
                             }
                             Message::Named(name) => self.name = Some(name),
                             Message::Left => self.name = None,
-                            Message::Mounted(fd) => {
-                                self.kernel =
-                                    pidfd_getfd(&self.node, fd, PidfdGetfdFlags::empty()).ok();
+                            Message::Mounted(connection) => {
+                                self.kernel = Some(Spare::take(&self.node, connection));
                             }
                         }
                     }
@@ -481,7 +495,7 @@ mod tests {
             Message::Stands(Report::Suspended(Instant(1))),
             Message::Named(Name { client: ClientId(3), nonce: *b"drawn at random!" }),
             Message::Left,
-            Message::Mounted(9),
+            Message::Mounted(super::Connection { fd: 9, number: 40 }),
         ] {
             assert_eq!(Message::from_bytes(&message.to_bytes()), Some(message));
         }

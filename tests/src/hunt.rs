@@ -23,7 +23,7 @@
 //! | an answer from memory after the lease | [`Mutant::AnswerAfterLease`] |
 //! | memory of a term that is over | [`Mutant::StaleTermMemory`] |
 //! | a grant taken from an older term | [`Mutant::GrantOfOldTerm`] |
-//! | pages cached under a read lock, the file open for writing | none: no pages are cached |
+//! | pages cached under a read lock, the file open for writing | [`Mutant::StoresUnderRead`] |
 //!
 //! These are not noticed by seeds of clusters:
 //!
@@ -39,7 +39,9 @@
 //! * [`Mutant::WriteOnlyItemsKept`]: what is written without having been read, the entries of
 //!   indices, no operation of a mount reads through its cache.
 //! * [`Mutant::ParkedInRevoke`]: what a kernel asks while the dropping of its pages waits for it.
-//!   No mount lets its kernel keep pages yet, so nothing is asked that way.
+//!   The kernels there keep no pages. So it is with [`Mutant::PagesOutliveLock`],
+//!   [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`], [`Mutant::PagesWaitInFile`] and
+//!   [`Mutant::NoSlotForPages`].
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
 //!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
 //!   though half of the kernels there go by what they were told.
@@ -184,6 +186,12 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         ),
         Mutant::ValidityPastLease => (None, Told::Story(stories::BELIEVER_CUT_OFF)),
         Mutant::DeathToldAtOnce => (None, Told::Story(stories::BELIEVER_LEAVES)),
+        Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
+            (None, Told::Story(stories::MAPPED_AND_WRITTEN))
+        }
+        Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
+            (None, Told::Story(stories::STORED_AND_READ))
+        }
         Mutant::StaleNotAnswered => {
             (None, Told::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
         }

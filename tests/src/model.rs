@@ -304,6 +304,7 @@ impl Model {
                 self.readdir(*ino, *from..end, *plus, asked.room.unwrap_or(0))
             }
             Op::Read { .. }
+            | Op::ReadPages { .. }
             | Op::Write { .. }
             | Op::Flush { .. }
             | Op::Fsync { .. }
@@ -893,7 +894,7 @@ impl Model {
     fn transfer(&mut self, asked: &Asked<'_>) -> Result<Done> {
         let (user, now) = (asked.user, asked.now);
         match *asked.op {
-            Op::Read { ino, handle, at, len } => {
+            Op::Read { ino, handle, at, len } | Op::ReadPages { ino, handle, at, len, .. } => {
                 self.handle(ino, handle)?;
                 let data = self.node_mut(ino)?.content()?.read(at, len);
                 Ok(Done { reply: Reply::Count(data.len() as u32), data })

@@ -64,7 +64,9 @@ impl Served {
                 done.expect("the kernel forgets what it knows");
                 return;
             }
-            (Op::Read { .. }, Ok(done)) => self.replies.reply_data(id, &[IoSlice::new(&done.data)]),
+            (Op::Read { .. } | Op::ReadPages { .. }, Ok(done)) => {
+                self.replies.reply_data(id, &[IoSlice::new(&done.data)])
+            }
             (_, Ok(done)) => self.replies.reply(id, Ok(done.reply), &done.data),
             (_, Err(error)) => self.replies.reply(id, Err(error), &[]),
         };

@@ -147,6 +147,11 @@ impl Core for Cores {
             self.refused += 1;
             return Err(Request { caller, now, op, lent });
         }
+        // These cores recall nothing.
+        let op = match op {
+            Op::ReadPages { ino, handle, at, len, .. } => Op::Read { ino, handle, at, len },
+            op => op,
+        };
         let copy = lent.as_ref().map(|lent| (lent.buf.to_vec(), lent.len));
         let who: (Caller, Vec<u32>) = (caller.clone(), Vec::new());
         let begun = self.world.begin(self.at, who, now, op.clone(), copy, Vec::new());

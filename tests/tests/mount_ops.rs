@@ -95,6 +95,7 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Readdir { ino, .. }
         | Op::Releasedir { ino, .. }
         | Op::Read { ino, .. }
+        | Op::ReadPages { ino, .. }
         | Op::Write { ino, .. }
         | Op::Flush { ino, .. }
         | Op::Fsync { ino, .. }
@@ -115,6 +116,7 @@ fn handle_of(op: &mut Op) -> Option<&mut Handle> {
         | Op::Readdir { handle, .. }
         | Op::Releasedir { handle, .. }
         | Op::Read { handle, .. }
+        | Op::ReadPages { handle, .. }
         | Op::Write { handle, .. }
         | Op::Flush { handle, .. }
         | Op::Fsync { handle, .. }

@@ -364,7 +364,7 @@ impl Task {
         if matches!(op, Op::Release { .. } | Op::Releasedir { .. }) {
             return None;
         }
-        let reads = matches!(op, Op::Read { .. });
+        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
         let moved = matches!(self.moving, Moving::Done(_, _)) || self.wiped;
         if moved && !reads && !hopeless {
             return None;
@@ -564,6 +564,9 @@ impl Run<'_, '_, '_, '_> {
             }
             Op::Readdir { ino, handle, from, plus } => self.readdir(*ino, *handle, *from, *plus),
             Op::Read { ino, handle, at, len } => self.read(*ino, *handle, *at, *len),
+            Op::ReadPages { ino, handle, at, len, stores } => {
+                self.read_pages(*ino, *handle, *at, *len, *stores)
+            }
             Op::Write { ino, handle, at, len, clear_setid, sync } => {
                 if self.task.sync.is_none() {
                     self.write(*ino, *handle, *at, *len, *clear_setid)?;

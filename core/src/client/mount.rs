@@ -299,7 +299,7 @@ impl<'m> Mount<'m> {
             _ => None,
         };
         let asks = matches!(request.op, Op::Statfs);
-        let at = self.slots.begin(id, request)?;
+        let at = self.slots.begin(id, self.frees_pages(&request.op), request)?;
         if let Some((ino, handle)) = closed {
             self.file_locks.release(ino, handle.0);
         }
@@ -503,7 +503,10 @@ impl<'m> Mount<'m> {
                 Park::Synced { data_only }
             }
             Wait::Snapshot => Park::Snapshot,
-            Wait::Lock(_) => Park::Lock,
+            Wait::Lock(_) => {
+                self.slots.body(at).has_awaited_lock = true;
+                Park::Lock
+            }
             Wait::Busy(_) => Park::Busy,
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,

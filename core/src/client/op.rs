@@ -396,6 +396,21 @@ pub enum Op {
         /// How many bytes, at most [`IO_BYTES_MAX`].
         len: u32,
     },
+    /// The same, into pages that the platform keeps until they are
+    /// [recalled](crate::lock::client::pages). There is always a transfer, if only of a hole: who
+    /// has had none when a recall comes has none until that is over.
+    ReadPages {
+        /// The file.
+        ino: Ino,
+        /// The handle.
+        handle: Handle,
+        /// Offset in bytes.
+        at: u64,
+        /// How many bytes, at most [`IO_BYTES_MAX`].
+        len: u32,
+        /// Somebody may store into them, which comes later as [`WriteAt::Mapped`].
+        stores: bool,
+    },
     /// Writes: blocks are reserved, the platform fills them ([`Answer::Transfer`]), then the file
     /// gets them. mtime, ctime. Clears set-ID. [`FileTooBig`](OpError::FileTooBig).
     /// [`Reply::Count`].
@@ -541,6 +556,7 @@ impl Op {
             | Op::Readdir { .. }
             | Op::Releasedir { .. }
             | Op::Read { .. }
+            | Op::ReadPages { .. }
             | Op::Flush { .. }
             | Op::Fsync { .. }
             | Op::Lseek { .. }

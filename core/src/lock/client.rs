@@ -8,7 +8,8 @@
 //!           acquire           Grant                      Revoke
 //!   (none) ---------> asked ----------> held, mode M -----------------> grace: as if held, while
 //!     ^               |   ^               ^   |                           |    operations use it,
-//!     |       Refuse  v   | retry         |   | idle, too many            |    for a bounded time
+//!     |       Refuse  |   | retry         |   | idle, too many            |    for a bounded time
+//!     |               v   |               |   |                       unmapping  *pages*
 //!     +<---------- refused                |   v                           |
 //!     |  too often                        | draining <-- recalling <------+  *what is believed*
 //!     |                                   |   |  ^   operations beyond `to` wait, those inside
@@ -30,8 +31,9 @@
 //! * An operation is admitted only while a mode is held that covers what it wants, and not past the
 //!   lease. Only messages of the term greeted last change what is held.
 //! * A grant admits all operations that wait for it before a revoke that follows is looked at.
-//! * From the end of grace, which nothing extends, until the release, no operation is admitted that
-//!   `to` doesn't cover, but those the owner's own work waits for.
+//! * From the end of grace, which nothing extends, and of the recall of [`pages`], until the
+//!   release, no operation is admitted that `to` doesn't cover, but those the owner's own work
+//!   waits for.
 //! * A release comes after everything written is durable, and a dropping during which nothing was
 //!   let in.
 //! * Who may read no longer has forgotten what he was told before the lock is given back: see
@@ -42,7 +44,7 @@
 //!   first what has been given back, then what is asked for. No message of the server adds to that,
 //!   so all are taken whether anything can be sent or not.
 //!
-//! What this module deliberately doesn't know: items, inodes, pages, the kernel, the session.
+//! What this module deliberately doesn't know: items, inodes, the kernel, the session.
 
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, ToClient, ToServer};
@@ -54,8 +56,10 @@ use crate::mutant::{Mutant, is_active};
 use beliefs::{Belief, Unrest};
 use core::time::Duration;
 use outrider_hal::Instant;
+use pages::Pages;
 
 pub mod beliefs;
+pub mod pages;
 
 /// What a lock client may use.
 #[derive(Debug, Clone, Copy)]
@@ -73,10 +77,10 @@ pub struct Limits {
     /// How long, within the grace, an unused lock is kept for a local operation that follows. One
     /// writer's next write comes sooner than a lock can travel.
     pub linger: Duration,
-    /// How long somebody may go by what he was told under a lock, from when it was last used, if he
-    /// can't be made to forget it.
+    /// How long somebody may go by what he was told as briefly as can be said, if he isn't made to
+    /// forget it; it counts as twice `valid` at least.
     pub believed: Duration,
-    /// The same, if he can: see [`beliefs`]. Zero if he can't.
+    /// How long he is told that names hold: see [`beliefs`]. Zero for not at all.
     pub valid: Duration,
     /// How long a lock must be held at most before names may be believed under it.
     pub calm_max: Duration,
@@ -132,6 +136,8 @@ pub enum Class {
     /// The owner's dropping of caches may wait for it: a kernel that is told to forget a page or a
     /// name waits for the requests that hold it. Served under the old grant.
     Notified,
+    /// It may, and reads [`pages`] that are kept afterwards.
+    Pages,
 }
 
 /// What came of acquiring a lock.
@@ -211,6 +217,8 @@ pub enum Violation {
 enum Phase {
     /// As if nothing had come, at most until then.
     Grace { until: Instant },
+    /// Pages beyond `to` are forgotten; who reads none is let in.
+    Unmapping,
     /// What is believed beyond `to` is forgotten; who only reads is let in.
     Recalling,
     /// Users leave, then what is dirty is made durable: once they have left, the owner is told.
@@ -253,6 +261,7 @@ struct Lock {
     buffered: bool,
     used_at: Instant,
     belief: Belief,
+    pages: Pages,
     retry_at: Option<Instant>,
     retries: u8,
 }
@@ -272,6 +281,7 @@ impl Lock {
         buffered: false,
         used_at: Instant(0),
         belief: Belief::NONE,
+        pages: Pages::NONE,
         retry_at: None,
         retries: 0,
     };
@@ -281,8 +291,10 @@ impl Lock {
         let drained = match (self.revoke, class) {
             (None, _) => self.mode,
             (_, Class::Notified) if !is_active(Mutant::ParkedInRevoke) => self.mode,
-            (Some(Revoke { to, phase, .. }), Class::Ordinary | Class::Notified) => match phase {
+            (Some(Revoke { to, phase, .. }), _) => match phase {
                 Phase::Grace { .. } => self.mode,
+                _ if class == Class::Pages && !is_active(Mutant::PagesReadInRecall) => Mode::Null,
+                Phase::Unmapping => self.mode,
                 Phase::Recalling => Mode::Read,
                 Phase::Emptying { .. } | Phase::Dropping => to,
             },
@@ -306,14 +318,6 @@ impl Lock {
     /// When grace is over although nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
         if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) }
-    }
-
-    /// Until when somebody may go by what he was told under the lock, and `to` doesn't cover.
-    fn believed_until(&self, to: Mode, believed: Duration) -> Instant {
-        let forgets = self.mode.reads() && !to.reads();
-        let keeps = forgets && !is_active(Mutant::ReleaseWhileBelieved);
-        let until = if keeps { self.used_at.plus(believed) } else { self.used_at };
-        until.max(self.recalled_until(to))
     }
 
     /// What the operations that wait need to be granted, the first of them at least.
@@ -777,7 +781,7 @@ impl<'m> LockClient<'m> {
             Some(Revoke { phase: Phase::Emptying { .. }, to, .. })
                 if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
             {
-                Some(lock.believed_until(to, self.limits.believed))
+                Some(lock.believed_until(to))
             }
             Some(_) | None => lock.retry_at,
         }
@@ -791,7 +795,9 @@ impl<'m> LockClient<'m> {
         match revoke.phase {
             Phase::Emptying { .. } => Some(Action::MakeDurable { name }),
             Phase::Dropping => Some(Action::DropCaches { name, to: revoke.to, pass: revoke.pass }),
-            Phase::Grace { .. } | Phase::Recalling => unreachable!("has no action"),
+            Phase::Grace { .. } | Phase::Unmapping | Phase::Recalling => {
+                unreachable!("has no action")
+            }
         }
     }
 
@@ -975,6 +981,9 @@ impl<'m> LockClient<'m> {
             revoke.phase = phase;
             match phase {
                 Phase::Grace { .. } | Phase::Recalling | Phase::Emptying { told: false } => {}
+                Phase::Unmapping => {
+                    self.actions.exclude(self.in_actions, slot);
+                }
                 Phase::Emptying { told: true } => {
                     self.actions.include(self.in_actions, slot);
                 }
@@ -994,14 +1003,17 @@ impl<'m> LockClient<'m> {
         let used = lock.users_beyond(to);
         match phase {
             Phase::Grace { until } => {
-                (now >= lock.grace_end(until, to, self.limits.linger)).then_some(Phase::Recalling)
+                (now >= lock.grace_end(until, to, self.limits.linger)).then_some(Phase::Unmapping)
             }
+            Phase::Unmapping => (!lock.pages.are_beyond(to)).then_some(Phase::Recalling),
             Phase::Recalling => {
                 (now >= lock.recalled_until(to)).then_some(Phase::Emptying { told: false })
             }
+            // `to` was lowered since.
+            Phase::Emptying { .. } if lock.pages.are_beyond(to) => Some(Phase::Unmapping),
             Phase::Emptying { .. } if used => None,
             Phase::Emptying { .. } if !lock.is_dirty(self.durable) => {
-                let over = now >= lock.believed_until(to, self.limits.believed);
+                let over = now >= lock.believed_until(to);
                 over.then_some(Phase::Dropping)
             }
             Phase::Emptying { told } => (!told).then_some(Phase::Emptying { told: true }),
@@ -1023,6 +1035,9 @@ impl<'m> LockClient<'m> {
                 continue;
             }
             lock.users[mode.index()] += 1;
+            if class == Class::Pages {
+                lock.pages.begin_read(mode);
+            }
             if let Some(revoke) = &mut lock.revoke
                 && revoke.phase == Phase::Dropping
                 && !revoke.to.covers(mode)
@@ -1045,7 +1060,7 @@ impl<'m> LockClient<'m> {
         let gone = lock.is_gone();
         let idle = lock.is_idle();
         let timed = !gone && self.next_time(lock).is_some();
-        let recalled = lock.is_to_be_recalled();
+        let recalled = lock.is_to_be_recalled() || lock.pages_due().is_some();
         let lists = [
             (&mut self.outbox, &mut *self.in_outbox, due),
             (&mut self.idle, &mut *self.in_idle, idle),
@@ -1142,7 +1157,7 @@ impl<'m> LockClient<'m> {
     }
 
     fn drop_hold(&mut self, now: Instant, index: u32) {
-        let Hold { state, lock: slot, mode, .. } = self.holds[index as usize];
+        let Hold { state, lock: slot, mode, class, .. } = self.holds[index as usize];
         match state {
             HoldState::Free => {}
             HoldState::Starved => self.unqueue_hold(index),
@@ -1153,6 +1168,9 @@ impl<'m> LockClient<'m> {
             HoldState::Using => {
                 let lock = &mut self.locks[slot as usize];
                 lock.users[mode.index()] -= 1;
+                if class == Class::Pages {
+                    lock.pages.end_read();
+                }
                 lock.used_at = now;
                 self.holds[index as usize] = Hold::FREE;
                 self.advance(now, slot);

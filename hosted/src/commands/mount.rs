@@ -63,7 +63,7 @@ use outrider_hosted::witness::{Name, Report, Ward, Witness, mount_grace};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, RawFd};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -100,6 +100,8 @@ const VALID_PART: u32 = 20;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// nocache, to have the kernel ask each time, not remember until another host changes something;
+/// pagecache, to have files that this host only reads read from the kernel's memory, where one that
+/// another host resizes just then may seem to have its old size;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
@@ -232,7 +234,7 @@ struct Life {
     /// The node is not to be driven any more, however far it is.
     given_up: AtomicBool,
     /// That to the kernel, once it is mounted.
-    connection: OnceLock<RawFd>,
+    connection: OnceLock<fuse::Connection>,
     over: Bell,
 }
 
@@ -375,7 +377,7 @@ impl Watch {
     fn tell_witness(&mut self) {
         let Some(witness) = &mut self.witness else { return };
         let named = self.name.map_or(Ok(()), |name| witness.name(name));
-        let shared = self.life.connection.get().map_or(Ok(()), |fd| witness.share(*fd));
+        let shared = self.life.connection.get().map_or(Ok(()), |at| witness.share(*at));
         if named.and(shared).and_then(|()| witness.report(self.report)).is_ok() {
             return;
         }
@@ -599,7 +601,7 @@ fn carve(
     let full = |ArenaFull| refused(StartError::Memory);
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
     limits.locks.valid = valid;
-    limits.locks.believed = if valid.is_zero() { fuse::believed() } else { Duration::ZERO };
+    limits.locks.believed = 2 * config.timing.lease / VALID_PART;
     if !has_journal {
         limits.journal_blocks = 0;
     }
@@ -706,6 +708,11 @@ fn attach(
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
         idmap: parsed.idmap,
+        caching: match (parsed.cache, parsed.page_cache || parsed.snapshot) {
+            (false, _) => fuse::Caching::Drops,
+            (true, false) => fuse::Caching::Keeps,
+            (true, true) => fuse::Caching::Reads,
+        },
         ..fuse::Options::default()
     };
     let mount = Mount::new(&options.dir, &fuse_options, |replies| {

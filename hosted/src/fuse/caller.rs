@@ -87,15 +87,14 @@ enum Hearing {
     Unknown,
 }
 
-fn hearing(pid: u32, ran_before: Option<u64>) -> Hearing {
+/// In the `states` it may be on its way.
+fn hearing(pid: u32, states: &[u8], ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
     let state = match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) => stat.rsplit_once(") ").and_then(|(_, rest)| rest.bytes().next()),
         Err(_) => return ended(),
     };
-    // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
-    // nothing but pages, which no signal disturbs.
-    if !matches!(state, Some(b'R' | b'D') | None) {
+    if state.is_some_and(|state| !states.contains(&state)) {
         return Hearing::Over;
     }
     let Some(ran) = time_run(pid) else { return ended() };
@@ -107,10 +106,21 @@ fn hearing(pid: u32, ran_before: Option<u64>) -> Hearing {
 /// whether that is certain.
 #[must_use]
 pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
+    // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
+    // nothing but pages, which no signal disturbs.
+    await_threads(pids, b"RD")
+}
+
+/// Waits until threads have slept, or run for a while, as far as that can be seen.
+pub fn have_run(pids: impl IntoIterator<Item = u32>) {
+    await_threads(pids, b"R");
+}
+
+fn await_threads(pids: impl IntoIterator<Item = u32>, states: &[u8]) -> bool {
     let mut waited: Vec<(u32, Option<u64>)> = pids.into_iter().map(|pid| (pid, None)).collect();
     for _ in 0..HEARINGS {
         let mut hidden = false;
-        waited.retain_mut(|(pid, ran_before)| match hearing(*pid, *ran_before) {
+        waited.retain_mut(|(pid, ran_before)| match hearing(*pid, states, *ran_before) {
             Hearing::Over => false,
             Hearing::UnderWay(ran) => {
                 *ran_before = Some(ran);

@@ -65,14 +65,25 @@ pub(super) enum Form {
     /// That of an ioctl, with the file's protection if that was asked for.
     Ioctl(Option<&'static Dialect>),
     /// An open file, with flags for the kernel, which depend on whether it is open for writing.
-    File { writes: bool },
+    File { writes: bool, caching: Caching },
+}
+
+/// What an open file does with the pages that the kernel has of it. Mappings always use them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Caching {
+    /// It drops those that are there when it is opened; reads and writes go past them.
+    Drops,
+    /// It leaves them; reads and writes go past them.
+    Keeps,
+    /// It reads through them.
+    Reads,
 }
 
 impl Form {
     /// The same, and the kernel says whenever a descriptor is closed: its process may have locks.
     pub(super) fn closed_aloud(self) -> Form {
         match self {
-            Form::File { .. } => Form::File { writes: true },
+            Form::File { caching, .. } => Form::File { writes: true, caching },
             Form::Plain | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
         }
     }
@@ -320,7 +331,7 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
 }
 
 fn file(how: &OpenHow) -> Form {
-    Form::File { writes: how.access.writes() }
+    Form::File { writes: how.access.writes(), caching: Caching::Drops }
 }
 
 fn open_how(flags: u32, open_flags: u32) -> OpenHow {
@@ -348,7 +359,12 @@ fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Resul
             if args.size > IO_BYTES_MAX {
                 return Err(Errno::INVAL);
             }
-            Op::Read { ino, handle: Handle(args.fh), at: args.offset, len: args.size }
+            let (handle, at, len) = (Handle(args.fh), args.offset, args.size);
+            // What goes into pages is read for no process in particular.
+            match args.read_flags & wire::READ_LOCKOWNER {
+                0 => Op::ReadPages { ino, handle, at, len, stores: false },
+                _ => Op::Read { ino, handle, at, len },
+            }
         }
         opcode::WRITE => {
             let args: wire::WriteIn = parts.record()?;

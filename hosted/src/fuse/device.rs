@@ -12,17 +12,17 @@
 //!   is written at most once. An interrupt for a request that the file system doesn't know is sent
 //!   back to the kernel.
 
-use super::Filesystem;
 use super::buffer::{BUFFER_BYTES, Buffer, Pool};
 use super::caller::identify;
-use super::decode::{self, Form, HEAD_BYTES, Memory, Message};
+use super::decode::{self, Caching, Form, HEAD_BYTES, Memory, Message};
 use super::encode;
 use super::mounting::{self, Detach, MountPoint, Options};
 use super::wire::{InHeader, InitIn, InitOut, OutHeader, init, opcode};
+use super::{Connection, Filesystem};
 use outrider_core::client::op::{Lent, Op, OpError, Reply, Request, RequestId, Valid};
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::beliefs::BRIEF;
-use rustix::fd::{AsRawFd, OwnedFd, RawFd};
+use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::{Errno, readv, writev};
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
@@ -35,9 +35,10 @@ use std::thread::JoinHandle;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// Background requests (readahead, write-back) under way at a time. Beyond the second number the
-/// kernel holds back those it can.
-const BACKGROUND: u16 = 512;
-const CONGESTION: u16 = BACKGROUND / 4 * 3;
+/// kernel holds back those it can. Beyond the first it would hold back all, though those under way
+/// may wait for a lock that waits for the others.
+const BACKGROUND: u16 = u16::MAX;
+const CONGESTION: u16 = 384;
 
 /// Writes up to this size are copied from where they landed, so that many small ones that wait
 /// don't each hold a whole buffer.
@@ -79,6 +80,7 @@ pub(super) struct Device {
     in_flight: Mutex<BTreeMap<u64, Form>>,
     /// The kernel can be told that a name has expired.
     pub(super) expires: AtomicBool,
+    caching: Caching,
     /// The connection was ended while something was mounted.
     aborted: AtomicBool,
     /// Threads that wait for a request.
@@ -162,6 +164,20 @@ impl Replies {
         self.0.write_answer(id.0, 0, &[IoSlice::new(&body)])
     }
 
+    /// [`Options::caching`].
+    #[must_use]
+    pub fn caching(&self) -> Caching {
+        self.0.caching
+    }
+
+    /// Says, before its answer, what the file that a request opens does with pages. Else it
+    /// [drops](Caching::Drops) them.
+    pub fn open_with(&self, id: RequestId, with: Caching) {
+        if let Some(Form::File { caching, .. }) = self.0.in_flight().get_mut(&id.0) {
+            *caching = with;
+        }
+    }
+
     /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
         match self.0.in_flight().remove(&id.0) {
@@ -209,6 +225,7 @@ impl Mount {
             fd,
             in_flight: Mutex::default(),
             expires: AtomicBool::new(false),
+            caching: options.caching,
             aborted: AtomicBool::new(false),
             listening: AtomicUsize::new(0),
             has_locked: AtomicBool::new(false),
@@ -218,10 +235,16 @@ impl Mount {
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
-        let agreed = greet(&mount.device, WANTED | locks | acls | idmap)?;
+        let reads_pages = options.caching == Caching::Reads;
+        let pages = if reads_pages { init::AUTO_INVAL_DATA } else { 0 };
+        let agreed = greet(&mount.device, WANTED | pages | locks | acls | idmap)?;
         if agreed & idmap != idmap {
             let what = "-o idmap needs Linux 6.12 or later; mount without it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+        }
+        if reads_pages {
+            // Without, it is only slower.
+            let _ = mount.point.read_ahead(BUFFER_BYTES);
         }
         mount.maps_shared = agreed & init::DIRECT_IO_ALLOW_MMAP != 0;
         let has_locks = agreed & LOCKS != 0;
@@ -271,11 +294,10 @@ impl Mount {
         self.has_locks
     }
 
-    /// The number of its connection among what this process has open, for who is to
-    /// [wind it up](super::wind_up).
+    /// For who is to [wind it up](super::Spare::wind_up).
     #[must_use]
-    pub fn connection(&self) -> RawFd {
-        self.device.fd.as_raw_fd()
+    pub fn connection(&self) -> Connection {
+        Connection { fd: self.device.fd.as_raw_fd(), number: self.point.number() }
     }
 
     /// A way to answer requests.

@@ -7,7 +7,7 @@
 //! What this module deliberately doesn't know: which request is answered.
 
 use super::chattr;
-use super::decode::Form;
+use super::decode::{Caching, Form};
 use super::wire::{
     self, AttrOut, DirentOut, EntryOut, GetattrOut, OpenOut, StatxAttr, StatxOut, StatxTime,
 };
@@ -17,22 +17,11 @@ use outrider_core::client::op::{
 use outrider_core::file_locks::{FileLock, Kind};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::item::{FileKind, NAME_BYTES_MAX, Time};
-use rustix::time::{ClockId, clock_getres};
-use std::time::Duration;
 use zerocopy::IntoBytes;
 
 /// What programs are told to read and write files in, as many do. Each transfer goes to the device,
 /// so small ones take almost as long.
 const FILE_IO_BYTES: u32 = 128 << 10;
-
-/// How long the kernel believes attributes that hold as short as can be said: up to two ticks of
-/// its clock. So the permissions of what was just looked up are checked without asking for them
-/// again.
-#[must_use]
-pub fn believed() -> Duration {
-    let tick = clock_getres(ClockId::MonotonicCoarse);
-    2 * Duration::new(tick.tv_sec as u64, tick.tv_nsec as u32)
-}
 
 /// Appends the answer's body. `lent` is what the operation left in the memory it was lent.
 pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body: &mut Vec<u8>) {
@@ -149,10 +138,17 @@ pub(super) fn nothing(valid: &Valid, body: &mut Vec<u8>) {
 
 fn opened(handle: Handle, form: Form) -> OpenOut {
     let open_flags = match form {
-        // The mount puts writes of one file in order itself.
-        Form::File { writes: true } => wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES,
-        // Whoever has written nothing has no error of a write to be told.
-        Form::File { writes: false } => wire::FOPEN_DIRECT_IO | wire::FOPEN_NOFLUSH,
+        Form::File { writes, caching } => {
+            // The mount puts writes of one file in order itself.
+            let direct = wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES;
+            let pages = match caching {
+                Caching::Drops => direct,
+                Caching::Keeps => direct | wire::FOPEN_KEEP_CACHE,
+                Caching::Reads => wire::FOPEN_KEEP_CACHE,
+            };
+            // Whoever has written nothing has no error of a write to be told.
+            pages | if writes { 0 } else { wire::FOPEN_NOFLUSH }
+        }
         Form::Plain | Form::Entries | Form::Birth | Form::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }

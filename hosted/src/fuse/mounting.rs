@@ -8,6 +8,7 @@
 //! A mount whose process died (also by SIGKILL) answers ENOTCONN to everything; `umount -l`, or
 //! `fusermount3 -u -z` for a user, takes it away, and so does [`clear_away`].
 
+use super::Caching;
 use crate::mounts::mounts;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
@@ -48,6 +49,8 @@ pub struct Options {
     pub idmap: bool,
     /// Threads that read requests.
     pub readers: usize,
+    /// What files do with pages that are open only for reading.
+    pub caching: Caching,
 }
 
 impl Default for Options {
@@ -63,6 +66,7 @@ impl Default for Options {
             acls: false,
             idmap: false,
             readers: 2,
+            caching: Caching::Drops,
         }
     }
 }
@@ -234,11 +238,23 @@ impl MountPoint {
         Err(Errno::BUSY.into())
     }
 
+    /// That of its connection, among the kernel's. None has 0.
+    pub(super) fn number(&self) -> u32 {
+        self.device.split_once(':').and_then(|(_, minor)| minor.parse().ok()).unwrap_or(0)
+    }
+
+    /// Has the kernel read so far ahead, and not 128 KiB. Only user 0 can.
+    pub(super) fn read_ahead(&self, bytes: usize) -> io::Result<()> {
+        fs::write(
+            format!("/sys/class/bdi/{}/read_ahead_kb", self.device),
+            (bytes >> 10).to_string(),
+        )
+    }
+
     /// Ends the connection: everything under way, and everything that comes later, fails. Doesn't
     /// touch the tree of the mount, so it works whatever hangs in there.
     pub(super) fn abort(&self) -> io::Result<()> {
-        let minor = self.device.split_once(':').map_or("", |(_, minor)| minor);
-        match fs::write(format!("/sys/fs/fuse/connections/{minor}/abort"), "1") {
+        match fs::write(abort_file(self.number()), "1") {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             aborted => return aborted,
         }
@@ -251,6 +267,11 @@ impl MountPoint {
             result => Ok(result?),
         }
     }
+}
+
+/// Who writes to it ends the connection with this number.
+pub(super) fn abort_file(number: u32) -> String {
+    format!("/sys/fs/fuse/connections/{number}/abort")
 }
 
 /// `major:minor` of what is mounted on top at the path, if anything is, from the table of mounts:

@@ -7,6 +7,7 @@ use outrider_core::client::op::NameBuf;
 use outrider_core::format::Ino;
 use rustix::io::Errno;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use zerocopy::IntoBytes;
@@ -57,7 +58,15 @@ impl Notifier {
 
     /// Attributes of an inode, and all its pages; dirty ones are written first.
     pub fn drop_pages(&self, ino: Ino) -> io::Result<Notified> {
-        let args = wire::InvalInodeOut { ino: ino.0, off: 0, len: 0 };
+        self.drop_range(ino, 0..u64::MAX)
+    }
+
+    /// The same, of the pages that hold some bytes.
+    pub fn drop_range(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
+        let Ok(off) = i64::try_from(bytes.start) else { return self.drop_attributes(ino) };
+        // No length means up to the end.
+        let len = i64::try_from(bytes.end).map_or(0, |end| end - off);
+        let args = wire::InvalInodeOut { ino: ino.0, off, len };
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
     }
 

@@ -172,6 +172,7 @@ pub(super) mod init {
     pub(crate) const BIG_WRITES: u64 = 1 << 5;
     pub(crate) const DONT_MASK: u64 = 1 << 6;
     pub(crate) const FLOCK_LOCKS: u64 = 1 << 10;
+    pub(crate) const AUTO_INVAL_DATA: u64 = 1 << 12;
     pub(crate) const DO_READDIRPLUS: u64 = 1 << 13;
     pub(crate) const READDIRPLUS_AUTO: u64 = 1 << 14;
     pub(crate) const PARALLEL_DIROPS: u64 = 1 << 18;
@@ -211,11 +212,13 @@ pub(super) mod lock {
 }
 
 pub(super) const FOPEN_DIRECT_IO: u32 = 1;
+pub(super) const FOPEN_KEEP_CACHE: u32 = 1 << 1;
 /// Closing asks nothing. Linux 5.16 and later know it; others ask.
 pub(super) const FOPEN_NOFLUSH: u32 = 1 << 5;
 /// Writes within the file don't wait for each other in the kernel. Linux 6.9 and later.
 pub(super) const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 pub(super) const OPEN_KILL_SUIDGID: u32 = 1;
+pub(super) const READ_LOCKOWNER: u32 = 2;
 pub(super) const WRITE_CACHE: u32 = 1;
 pub(super) const WRITE_KILL_SUIDGID: u32 = 4;
 pub(super) const FSYNC_DATA_ONLY: u32 = 1;

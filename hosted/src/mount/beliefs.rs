@@ -15,8 +15,9 @@
 //!   thread that an answer wakes enters it into the kernel's memory itself, a while later, and
 //!   would bring back what was just taken out. It has heard when it has slept since, or has run for
 //!   longer than that takes. Somebody who can't be seen is told nothing for any time.
-//! * Attributes that were asked for before they are dropped the kernel doesn't take afterwards, so
-//!   nobody is waited for. But that holds of inodes that it knows.
+//! * Attributes that were asked for before they are dropped the kernel doesn't take afterwards, of
+//!   inodes that it knows: their thread goes on with the size and the rights from before. So they
+//!   are dropped when everybody has run since he was told some, if only for no time.
 //! * Names expire and are not dropped: what is mounted on them, or below, stays.
 //! * A name that is moved takes its validity along. So while it is being moved nothing about it is
 //!   told for any time, and where it goes is noted if it may have some.
@@ -27,7 +28,7 @@
 //!
 //! What this module deliberately doesn't know: what may be believed, and for how long.
 
-use crate::fuse::{Delivery, Notified, Notifier, have_heard};
+use crate::fuse::{Delivery, Notified, Notifier, have_heard, have_run};
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
@@ -56,7 +57,7 @@ pub(super) enum Subject {
     List(Ino),
     /// From one place to another; the other way, too, if they are exchanged.
     Move([Place; 2]),
-    /// A file is closed, whose blocks behind its end are given back then.
+    /// A file that was open for writing is closed, whose blocks behind its end are given back then.
     Close(Ino),
 }
 
@@ -73,7 +74,6 @@ impl Subject {
             Op::Rename { dir, name, to_dir, to_name, .. } => {
                 Subject::Move([(*dir, name.bytes().into()), (*to_dir, to_name.bytes().into())])
             }
-            Op::Release { ino, .. } => Subject::Close(*ino),
             _ => Subject::None,
         }
     }
@@ -150,8 +150,9 @@ impl Told {
 
     /// The same of attributes.
     fn tell_attributes(&mut self, attr: &Attr, telling: &Telling<'_>) {
-        if let Some(until) = telling.until(telling.valid.of(attr)) {
-            self.note_hearer(attr.ino, telling.pid, until);
+        let until = telling.until(telling.valid.of(attr));
+        self.note_hearer(attr.ino, telling.pid, until.unwrap_or(Some(telling.now + 2 * LATE)));
+        if let Some(until) = until {
             let notes = self.locks.entry(LockName::inode(attr.ino)).or_default();
             self.count += usize::from(notes.inodes.insert(attr.ino, until).is_none());
         }
@@ -159,7 +160,8 @@ impl Told {
 
     fn note_hearer(&mut self, ino: Ino, pid: u32, until: Until) {
         let notes = self.locks.entry(LockName::inode(ino)).or_default();
-        self.count += usize::from(notes.hearers.insert(pid, until).is_none());
+        self.count += usize::from(!notes.hearers.contains_key(&pid));
+        notes.hearers.entry(pid).and_modify(|known| *known = until.max(*known)).or_insert(until);
     }
 
     /// Whether the kernel may go by what it was told of a name.
@@ -169,8 +171,12 @@ impl Told {
         until.is_some_and(|until| holds(until, now)) || self.expiring.contains(place)
     }
 
-    fn take(&mut self, name: &LockName) -> Notes {
-        let notes = self.locks.remove(name).unwrap_or_default();
+    fn take(&mut self, recall: &Recall) -> Notes {
+        let mut notes = self.locks.remove(&recall.name).unwrap_or_default();
+        if !recall.names && !notes.names.is_empty() {
+            let names = std::mem::take(&mut notes.names);
+            self.locks.insert(recall.name, Notes { names, ..Notes::default() });
+        }
         self.count -= notes.len();
         notes
     }
@@ -259,7 +265,7 @@ impl Beliefs {
         if valid.recalled.is_none() {
             return write(&valid);
         }
-        let Some(notifier) = self.notifier.get().filter(|_| valid.is_any() && pid != 0) else {
+        let Some(notifier) = self.notifier.get().filter(|_| pid != 0) else {
             return write(&Valid::default());
         };
         let begun = self.begun.read().unwrap_or_else(PoisonError::into_inner);
@@ -267,7 +273,7 @@ impl Beliefs {
         if !notifier.can_expire() {
             valid.names = Duration::ZERO;
         }
-        if !valid.is_any() || !self.note(pid, subject, result, lent, &valid) {
+        if !self.note(pid, subject, result, lent, &valid) {
             drop(begun);
             return write(&Valid::default());
         }
@@ -339,13 +345,10 @@ impl Beliefs {
     }
 
     /// Something is to be forgotten. Doesn't wait.
-    pub(super) fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
-        let mut queue = locked(&self.recalls);
-        let before = queue.waiting.len();
-        queue.waiting.extend(recalls);
-        if queue.waiting.len() > before {
-            self.news.notify_all();
-        }
+    pub(super) fn recall(&self, recall: Recall) {
+        locked(&self.recalls).waiting.push_back(recall);
+        // Not all take names.
+        if recall.names { self.news.notify_all() } else { self.news.notify_one() }
     }
 
     /// Ends the threads that forget.
@@ -383,7 +386,7 @@ impl Beliefs {
             *begun = recall.number.max(*begun);
             let now = Instant::now();
             let mut told = locked(&self.told);
-            let mut notes = told.take(&recall.name);
+            let mut notes = told.take(recall);
             notes.drop_old(now);
             told.expiring.extend(notes.names.keys().cloned());
             notes
@@ -391,7 +394,7 @@ impl Beliefs {
         if notes.len() == 0 {
             return Ok(());
         }
-        let forgotten = self.notify(&notes, heard);
+        let forgotten = self.notify(recall, &notes, heard);
         let mut told = locked(&self.told);
         for (place, until) in notes.names {
             told.expiring.remove(&place);
@@ -402,13 +405,15 @@ impl Beliefs {
         forgotten
     }
 
-    fn notify(&self, notes: &Notes, heard: impl FnOnce()) -> io::Result<()> {
+    fn notify(&self, recall: &Recall, notes: &Notes, heard: impl FnOnce()) -> io::Result<()> {
         let notifier = self.notifier.get().ok_or(io::ErrorKind::NotConnected)?;
         let await_hearers = || match have_heard(notes.hearers.keys().copied()) {
             true => Ok(()),
             false => Err(io::Error::from(io::ErrorKind::TimedOut)),
         };
-        if !notes.names.is_empty() {
+        if notes.names.is_empty() {
+            have_run(notes.hearers.keys().copied());
+        } else {
             await_hearers()?;
             heard();
         }
@@ -421,7 +426,7 @@ impl Beliefs {
                 unknown.push(*ino);
             }
         }
-        if notes.names.is_empty() && !unknown.is_empty() {
+        if recall.names && notes.names.is_empty() && !unknown.is_empty() {
             await_hearers()?;
             for ino in unknown {
                 notifier.drop_attributes(ino)?;

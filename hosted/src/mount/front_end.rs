@@ -3,11 +3,13 @@
 //! See the [module above](super) for what goes where, and the order of locks.
 
 use super::beliefs::{Beliefs, Subject};
+use super::crew::Crew;
 use super::data::{DataDevice, block_start};
 use super::failed_writes::{FailedWrites, written_through};
 use super::interrupts::Interrupts;
 use super::memory::{Memory, PIECE_BYTES_MIN, Piece};
 use super::movers::{Leave, Movers};
+use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Facts, Tally};
 use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_member};
@@ -15,7 +17,7 @@ use crate::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
 use outrider_core::client::op::{
     Answer, Handle as OpenFile, Lent, Op, OpError, Reply, Request, RequestId, Resume, Transfer,
-    Valid,
+    Valid, WriteAt,
 };
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
@@ -23,14 +25,16 @@ use outrider_core::format::Ino;
 use outrider_core::lock::client::View;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_hal::Instant;
+use paging::Paging;
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 mod owners;
+mod paging;
 mod telling;
 mod transfers;
 
@@ -50,6 +54,7 @@ struct Pending {
     what: What,
     /// Which names the answer tells of.
     subject: Subject,
+    paging: Paging,
     signal: Signal,
     /// As what it is counted, if it is.
     counted: Option<Counted>,
@@ -93,6 +98,25 @@ struct Waiting {
     request: Request<Buffer>,
 }
 
+/// Who stands where in the queue. The core keeps a slot for what the dropping of pages waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// It may be meant by that, or not.
+    Resizes,
+    WritesPages,
+    Other,
+}
+
+impl Waiting {
+    fn rank(&self) -> Rank {
+        match &self.request.op {
+            Op::Setattr { set, .. } if set.size.is_some() => Rank::Resizes,
+            Op::Write { at: WriteAt::Mapped(_), .. } => Rank::WritesPages,
+            _ => Rank::Other,
+        }
+    }
+}
+
 /// A transfer for which there is no memory yet.
 struct Starved {
     id: RequestId,
@@ -104,6 +128,7 @@ type Answers = VecDeque<(RequestId, Answer<Piece>)>;
 
 /// The front-end of a mount.
 pub struct FrontEnd<H: CoreHandle> {
+    this: Weak<Self>,
     core: H,
     replies: OnceLock<Replies>,
     memory: Memory,
@@ -114,6 +139,8 @@ pub struct FrontEnd<H: CoreHandle> {
     interrupts: Interrupts,
     failed_writes: FailedWrites,
     beliefs: Beliefs,
+    pages: Mutex<Pages>,
+    droppers: Crew,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Requests end with an error instead of waiting.
     failing: AtomicBool,
@@ -136,7 +163,9 @@ impl<H: CoreHandle> FrontEnd<H> {
     ///
     /// If there are no threads to be had.
     pub fn new(core: H, device: DataDevice) -> io::Result<Arc<FrontEnd<H>>> {
-        let front_end = Arc::new(FrontEnd {
+        let droppers = Crew::new("dropper")?;
+        let front_end = Arc::new_cyclic(|this| FrontEnd {
+            this: Weak::clone(this),
             core,
             replies: OnceLock::new(),
             memory: Memory::new(),
@@ -147,6 +176,8 @@ impl<H: CoreHandle> FrontEnd<H> {
             interrupts: Interrupts::default(),
             failed_writes: FailedWrites::default(),
             beliefs: Beliefs::default(),
+            pages: Mutex::default(),
+            droppers,
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
@@ -233,9 +264,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// Says whether data may be moved: as long as the lease of the core lasts.
+    /// Says whether data may be moved, and pages kept: as long as the lease of the core lasts.
     pub fn allow_transfers(&self, leave: Leave) {
-        self.movers.allow(leave);
+        if self.movers.allow(leave) && !leave.holds() {
+            let next = locked(&self.pages).lose_lease(leave == Leave::Ended);
+            self.go_on(next);
+        }
     }
 
     /// Takes what the core has said, as found by who drives it.
@@ -285,7 +319,12 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     /// Takes what the core wants the kernel to forget. Doesn't wait.
     pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
-        self.beliefs.recall(recalls);
+        for recall in recalls {
+            match recall.pages.map(|kept| locked(&self.pages).recall(recall, kept)) {
+                Some(next) => self.hand_on(next),
+                None => self.beliefs.recall(recall),
+            }
+        }
     }
 
     /// Has the kernel forget something, and tells the core.
@@ -296,21 +335,28 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// Hands requests to the core while it takes them, the new one last.
+    /// Hands requests to the core while it takes them, the new one as the last of its rank.
     fn feed(&self, new: Option<Waiting>) -> Answers {
         let mut answers = Answers::new();
-        let (mut refused, mut back) = (Vec::new(), None);
+        let (mut refused, mut back) = (Vec::new(), Vec::new());
         let mut queue = locked(&self.queue);
-        queue.extend(new);
-        while let Some(waiting) = queue.pop_front() {
+        if let Some(new) = new {
+            let at = queue.partition_point(|waiting| waiting.rank() <= new.rank());
+            queue.insert(at, new);
+        }
+        let mut at = 0;
+        while let Some(waiting) = queue.remove(at) {
             match self.submit(waiting, &mut answers) {
                 Submitted::Taken => {}
                 Submitted::Refused(id, error, lent) => refused.push((id, error, lent)),
                 Submitted::Full(waiting, lent) => {
                     self.tally.note_queued();
-                    back = lent;
-                    queue.push_front(waiting);
-                    break;
+                    back.extend(lent);
+                    queue.insert(at, waiting);
+                    if queue[at].rank() != Rank::Resizes {
+                        break;
+                    }
+                    at += 1;
                 }
             }
         }
@@ -377,10 +423,19 @@ impl<H: CoreHandle> FrontEnd<H> {
         what: What,
         counted: Option<Counted>,
     ) {
-        let (pid, subject) = (request.caller.pid, Subject::of(&request.op));
+        let (pid, mut subject) = (request.caller.pid, Subject::of(&request.op));
+        if let Op::Release { ino, handle } = request.op
+            && locked(&self.pages).close(ino, handle).is_some_and(|access| access.writes())
+        {
+            subject = Subject::Close(ino);
+        }
         self.beliefs.begin(&subject);
-        let signal = Signal::None;
-        locked(&self.pending).insert(id, Pending { pid, what, subject, signal, counted });
+        let (signal, paging) = (Signal::None, Paging::of(&request.op));
+        locked(&self.pending).insert(id, Pending { pid, what, subject, paging, signal, counted });
+        if let Paging::InLine(ino) = paging {
+            let next = locked(&self.pages).enter(ino, id, request);
+            return self.go_on(next);
+        }
         let mut answers = self.feed(Some(Waiting { id, request }));
         self.deliver(&mut answers);
     }
@@ -429,7 +484,10 @@ impl<H: CoreHandle> FrontEnd<H> {
             self.tally.note_answer(&counted);
         }
         if let (Some(pending), Some(replies)) = (pending, self.replies.get()) {
+            let next = self.note_paging(replies, (id, pending.pid), pending.paging, &result);
             self.reply(replies, id, result, lent.as_ref(), pending, valid);
+            // Each would end below this call, and let the next go.
+            next.into_iter().for_each(|next| self.hand_on(next));
         }
         if let Some(lent) = lent {
             self.give(lent.buf);
@@ -562,7 +620,9 @@ fn what(request: &mut Request<Buffer>) -> What {
         Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
             What::Sized(lent.as_ref().map_or(0, |lent| lent.buf.len()))
         }
-        Op::Read { at, len, .. } => What::Read { at: *at, len: *len, room: None },
+        Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
+            What::Read { at: *at, len: *len, room: None }
+        }
         Op::Write { .. } => {
             let data = lent.take().map(|lent| lent.buf);
             What::Write { base: None, data, through: written_through(op) }
@@ -615,6 +675,7 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
             pid,
             what: What::Lock,
             subject: Subject::None,
+            paging: Paging::None,
             signal: Signal::None,
             counted: Some(self.tally.note_lock()),
         };

@@ -81,6 +81,13 @@ pub enum Leave {
     Ended,
 }
 
+impl Leave {
+    /// Whether they may now.
+    pub(super) fn holds(self) -> bool {
+        matches!(self, Leave::Until(end) if BootClock.now() < end)
+    }
+}
+
 #[derive(Debug)]
 struct Jobs {
     waiting: VecDeque<Waiting>,
@@ -94,10 +101,7 @@ impl Jobs {
     /// What can begin next, with writes of the blocks that follow; and whether it may be done, if
     /// that is known already.
     fn next(&mut self, behind: Option<&Behind>) -> Option<(Vec<Waiting>, bool)> {
-        let may = match self.leave {
-            Leave::Until(end) => BootClock.now() < end,
-            Leave::Ended => false,
-        };
+        let may = self.leave.holds();
         if !may && !self.closing && self.leave != Leave::Ended {
             return None;
         }
@@ -173,7 +177,7 @@ impl Movers {
         let is_after = |behind: &Arc<Behind>| {
             turn != Turn::FIRST && behind.is_before(turn, &extents(&transfer.stretches))
         };
-        let may = matches!(self.jobs().leave, Leave::Until(end) if BootClock.now() < end);
+        let may = self.jobs().leave.holds();
         if !may || self.device.behind.as_ref().is_some_and(is_after) {
             return None;
         }
@@ -232,13 +236,14 @@ impl Movers {
         is_last
     }
 
-    /// Says whether jobs may begin.
-    pub(super) fn allow(&self, leave: Leave) {
+    /// Says whether jobs may begin; whether that is news.
+    pub(super) fn allow(&self, leave: Leave) -> bool {
         let mut jobs = self.jobs();
-        if jobs.leave != leave {
-            jobs.leave = leave;
+        let is_new = std::mem::replace(&mut jobs.leave, leave) != leave;
+        if is_new && !jobs.waiting.is_empty() {
             self.work.notify_all();
         }
+        is_new
     }
 
     /// Lets the threads end when there are no jobs left.

@@ -56,6 +56,8 @@ pub struct MountOptions {
     pub witness: bool,
     /// The kernel goes by names and attributes without asking for them each time.
     pub cache: bool,
+    /// With that, files that are open only for reading are read through its pages.
+    pub page_cache: bool,
     /// It can be mounted again with other owners, as containers have it.
     pub idmap: bool,
     /// Where it serves metrics.
@@ -81,6 +83,7 @@ impl Default for MountOptions {
             fence: None,
             witness: true,
             cache: true,
+            page_cache: false,
             idmap: false,
             metrics: None,
             tells_from: None,
@@ -231,6 +234,8 @@ impl MountOptions {
             ("nowitness", None) => self.witness = false,
             ("cache", None) => self.cache = true,
             ("nocache", None) => self.cache = false,
+            ("pagecache", None) => self.page_cache = true,
+            ("nopagecache", None) => self.page_cache = false,
             ("idmap", None) => self.idmap = true,
             ("noidmap", None) => self.idmap = false,
             ("verbose", None) => self.tells_from = Some(Level::Info),

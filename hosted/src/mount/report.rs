@@ -185,7 +185,7 @@ const fn index(op: &Op) -> usize {
         Op::Opendir { .. } => 16,
         Op::Readdir { .. } => 17,
         Op::Releasedir { .. } => 18,
-        Op::Read { .. } => 19,
+        Op::Read { .. } | Op::ReadPages { .. } => 19,
         Op::Write { .. } => 20,
         Op::Flush { .. } => 21,
         Op::Fsync { .. } => 22,

@@ -201,7 +201,7 @@ impl State {
             self.beliefs.forgetting.push(Forgetting {
                 recall,
                 unheard,
-                dirs: self.dirs_under(&recall.name),
+                dirs: Vec::new(),
                 ticket: None,
             });
         }
@@ -240,8 +240,7 @@ impl State {
         if !forgetting.unheard.is_empty() {
             return false;
         }
-        if forgetting.ticket.is_none() {
-            // What was heard meanwhile has brought others.
+        if forgetting.ticket.is_none() && forgetting.recall.names {
             forgetting.dirs = self.dirs_under(&forgetting.recall.name);
         }
         while let Some(dir) = forgetting.dirs.last().copied() {

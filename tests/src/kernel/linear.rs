@@ -205,6 +205,7 @@ fn only_looks(op: &Op) -> bool {
         | Op::Readdir { .. }
         | Op::Releasedir { .. }
         | Op::Read { .. }
+        | Op::ReadPages { .. }
         | Op::Flush { .. }
         | Op::Fsync { .. }
         | Op::Lseek { .. }
@@ -514,6 +515,7 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Readdir { ino, .. }
         | Op::Releasedir { ino, .. }
         | Op::Read { ino, .. }
+        | Op::ReadPages { ino, .. }
         | Op::Write { ino, .. }
         | Op::Flush { ino, .. }
         | Op::Fsync { ino, .. }
@@ -534,6 +536,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Readdir { handle, .. }
         | Op::Releasedir { handle, .. }
         | Op::Read { handle, .. }
+        | Op::ReadPages { handle, .. }
         | Op::Write { handle, .. }
         | Op::Flush { handle, .. }
         | Op::Fsync { handle, .. }

@@ -15,6 +15,7 @@ mod calls;
 mod copies;
 mod feeds;
 pub mod journals;
+mod pages;
 
 use crate::check::Violation;
 use crate::faults::Fault;
@@ -56,6 +57,8 @@ pub const ALL: &[Story] = &[
     MOUNT_CUT_OFF_BRIEFLY,
     BELIEVER_CUT_OFF,
     BELIEVER_LEAVES,
+    MAPPED_AND_WRITTEN,
+    STORED_AND_READ,
     CHANGE_DURING_COMMIT,
     READ_WHILE_WRITTEN,
     COPY_MOUNTED,
@@ -349,6 +352,14 @@ pub const BELIEVER_CUT_OFF: Story =
 /// A mount leaves, and can't have its kernel forget what that was told.
 pub const BELIEVER_LEAVES: Story =
     Story { name: "a mount leaves whose kernel remembers", tell: beliefs::believer_leaves };
+
+/// A file is written of which another host has pages, and asks for more.
+pub const MAPPED_AND_WRITTEN: Story =
+    Story { name: "a file is written that is mapped elsewhere", tell: pages::mapped_and_written };
+
+/// A file is read into whose pages another host has stored, where all slots are taken.
+pub const STORED_AND_READ: Story =
+    Story { name: "a file is read that is stored into elsewhere", tell: pages::stored_and_read };
 
 /// A mount changes something while its last transaction is on its way, and others get on.
 pub const CHANGE_DURING_COMMIT: Story =

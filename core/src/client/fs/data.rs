@@ -22,6 +22,8 @@ use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::Mode;
+use crate::lock::client::Class;
+use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
@@ -88,6 +90,34 @@ impl Run<'_, '_, '_, '_> {
         Err(self.move_data(Direction::Read, stretches, start, from))
     }
 
+    pub(super) fn read_pages(
+        &mut self,
+        ino: Ino,
+        handle: Handle,
+        at: u64,
+        len: u32,
+        stores: bool,
+    ) -> Result<Reply, Stop> {
+        self.check_handle(ino, handle)?;
+        let stores = stores && !is_active(Mutant::StoresUnderRead);
+        self.claim(ino, false)?;
+        let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
+        if locked.is_err() && !is_active(Mutant::PagesWaitInFile) {
+            // The lock may be waiting for other pages of this file to be written.
+            self.task.busy = None;
+            self.fs.table.unclaim(ino, false);
+        }
+        locked?;
+        let is_first = self.task.moving == Moving::No;
+        match self.read(ino, handle, at, len)? {
+            Reply::Count(0) if is_first => {
+                let hole = Stretches::from_iter([Stretch { at, len: 1, place: Place::Hole }]);
+                Err(self.move_data(Direction::Read, hole, at, at))
+            }
+            reply => Ok(reply),
+        }
+    }
+
     /// Where the byte at `from` is, and up to where those that follow it are there too.
     fn place(&mut self, ino: Ino, from: u64, end: u64) -> Result<(Place, u64), Stop> {
         let block = FileBlock(from / BLOCK);
@@ -129,7 +159,8 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::Invalid.into());
         }
         self.claim(ino, true)?;
-        self.lock_inodes(&[(ino, Mode::Write)])?;
+        let partly = !matches!(at, WriteAt::Mapped(_));
+        self.lock_as(if partly { Class::Ordinary } else { Class::Notified }, ino, Mode::Write)?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
         if at == WriteAt::End {
@@ -142,7 +173,6 @@ impl Run<'_, '_, '_, '_> {
             WriteAt::End => (inode.size, u64::MAX),
             WriteAt::Mapped(at) => (at, inode.size),
         };
-        let partly = !matches!(at, WriteAt::Mapped(_));
         // Where an append goes is decided once.
         let at = *self.task.at.get_or_insert(wanted);
         let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);

@@ -7,7 +7,7 @@ use crate::client::op::OpError;
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::IndexKind;
 use crate::format::{Ino, Seq};
-use crate::lock::client::{Acquired, Refused};
+use crate::lock::client::{Acquired, Class, Refused};
 use crate::lock::{LockName, Mode, Scope};
 use heapless::Vec;
 
@@ -43,6 +43,14 @@ impl Run<'_, '_, '_, '_> {
             want(&mut wanted, LockName::inode(*ino), *mode);
         }
         self.lock(wanted)
+    }
+
+    /// The same of one inode, for which it doesn't wait as it does for other locks.
+    pub(super) fn lock_as(&mut self, class: Class, ino: Ino, mode: Mode) -> Result<(), Stop> {
+        let usual = core::mem::replace(&mut self.cx.class, class);
+        let locked = self.lock_inodes(&[(ino, mode)]);
+        self.cx.class = usual;
+        locked
     }
 
     /// The same, and those of no other inodes: what was looked at on the way is needed no more, and

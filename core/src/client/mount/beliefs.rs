@@ -6,23 +6,27 @@
 //!   that run ends: a name under the lock of its directory, attributes under that of their inode.
 //! * An answer that was made before a recall, or before the lease was over, and is heard after it,
 //!   is believed in nothing.
+//! * Attributes for which a lock was waited for hold for no time. They may have been asked for
+//!   before the last recall: then the kernel leaves those that it has, and another recall before it
+//!   has asked again would have it leave them once more, when they are out of date.
 //! * The kernel forgets a name when nobody changes names in its directory; and who is about to may
 //!   wait for a lock that another mount gives back only when its kernel has forgotten something,
 //!   for which it waits in the same way. So who would change names in a directory, waits for a lock
 //!   and has changed nothing is turned back while names there are recalled. Linux then walks the
 //!   path again and repeats the call, once: so no thread is turned back again before a call of its
 //!   that changes names has ended.
+//! * What the forgetting of pages waits for finds a slot, though all others wait for their lock.
 //!
 //! What this module deliberately doesn't know: how the kernel is made to forget.
 
 use super::slots::Body;
 use super::{Mount, context};
 use crate::client::fs::Context;
-use crate::client::op::{EntryReader, Op, OpError, Reply, Valid};
+use crate::client::op::{EntryReader, Op, OpError, Reply, Valid, WriteAt};
 use crate::format::Ino;
 use crate::lock::LockName;
 use crate::lock::client::beliefs::{BRIEF, Recall};
-use crate::lock::client::{Class, Limits, OpId};
+use crate::lock::client::{Class, OpId};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
@@ -64,6 +68,17 @@ fn changed_dirs(op: &Op) -> [Option<Ino>; 2] {
 }
 
 impl Mount<'_> {
+    /// Whether pages may not be forgotten before this has ended: it writes some, or the kernel
+    /// writes none meanwhile. It doesn't wait for its inode's lock.
+    pub(super) fn frees_pages(&self, op: &Op) -> bool {
+        let ino = match op {
+            Op::Write { ino, at: WriteAt::Mapped(_), .. } => ino,
+            Op::Setattr { ino, set, .. } if set.size.is_some() => ino,
+            _ => return false,
+        };
+        self.locks.has_stores(&LockName::inode(*ino)) && !is_active(Mutant::NoSlotForPages)
+    }
+
     /// Turns back whom a recall would wait for, though he may be waiting for it.
     pub(super) fn turn_back(&mut self, now: Instant) {
         self.turned_back.forget_old(now);
@@ -129,11 +144,6 @@ impl Mount<'_> {
         at: usize,
         result: &Result<Reply, OpError>,
     ) -> Valid {
-        let Limits { valid: time, believed, .. } = *self.locks.limits();
-        if time.is_zero() {
-            // The lock stays for as long as that is believed.
-            return Valid { attributes: believed.min(BRIEF), ..Valid::default() };
-        }
         let recalled = Some(self.locks.recalled());
         let locks = &mut self.locks;
         let mut may = |ino: Ino| locks.believe(now, &LockName::inode(ino));
@@ -159,7 +169,7 @@ impl Mount<'_> {
             (Op::Readdir { ino, plus: true, .. }, Ok(Reply::Bytes)) => {
                 let lent = body.request.lent.as_ref();
                 let list = lent.map_or(&[][..], |lent| &lent.buf[..lent.len]);
-                let (mut group, mut all) = (None, time);
+                let (mut group, mut all) = (None, may(*ino));
                 for entry in EntryReader::new(list) {
                     let name = LockName::inode(entry.ino);
                     if group.replace(name) != Some(name) {
@@ -170,6 +180,7 @@ impl Mount<'_> {
             }
             (_, _) => (Duration::ZERO, Duration::ZERO),
         };
+        let attributes = if body.has_awaited_lock { Duration::ZERO } else { attributes };
         Valid { names: if names > BRIEF { names } else { Duration::ZERO }, attributes, recalled }
     }
 }

@@ -18,7 +18,7 @@ use core::time::Duration;
 /// What they take is what [`Mount::carve`](super::Mount::carve) says of a measuring arena.
 #[derive(Debug, Clone, Copy)]
 pub struct MountLimits {
-    /// Requests at a time, parked ones included.
+    /// Requests at a time, parked ones included. One is kept for writing pages.
     pub requests: u32,
     /// Inodes without names that are deleted at a time.
     pub deletions: u32,
@@ -167,7 +167,7 @@ impl MountLimits {
 
     /// Checks what must hold.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        if [self.requests, self.deletions, self.zeroings].contains(&0) {
+        if self.requests < 2 || [self.deletions, self.zeroings].contains(&0) {
             return Err(LimitsError::Slots);
         }
         self.items.validate().map_err(LimitsError::Items)?;

@@ -113,6 +113,7 @@ pub(super) struct Body<'m> {
     pub(super) unleased: bool,
     /// What may be believed of what it says.
     pub(super) valid: Valid,
+    pub(super) has_awaited_lock: bool,
     /// What is deleted, if it is a deletion.
     pub(super) deletes: Option<Ino>,
     /// What is to be set to zero on the device for it.
@@ -132,6 +133,7 @@ impl Body<'_> {
             signal: Signal::None,
             unleased: false,
             valid: Valid::default(),
+            has_awaited_lock: false,
             deletes: None,
             zero: None,
             failures: 0,
@@ -177,14 +179,16 @@ impl<'m> Slots<'m> {
         self.states.len() as u32
     }
 
-    /// Takes a request, if there is a free slot.
+    /// Takes a request, if there is a free slot. The last is kept for what is urgent.
     #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
     pub(super) fn begin(
         &mut self,
         id: op::RequestId,
+        is_urgent: bool,
         request: Request<&'m mut [u8]>,
     ) -> Result<usize, Request<&'m mut [u8]>> {
-        let free = self.states[..self.requests].iter().position(|at| at.stage == Stage::Free);
+        let usable = self.requests - usize::from(!is_urgent);
+        let free = self.states[..usable].iter().position(|at| at.stage == Stage::Free);
         let Some(at) = free else { return Err(request) };
         self.enter(at, id);
         self.bodies[at].request = request;

@@ -16,8 +16,8 @@ pub struct Valid {
     /// Attributes. Of one inode it is [`of`](Self::of) that counts.
     pub attributes: Duration,
     /// How many recalls there were when it was made: see
-    /// [`Recall::number`](crate::lock::client::beliefs::Recall). None if what it says is never
-    /// recalled, but waited for.
+    /// [`Recall::number`](crate::lock::client::beliefs::Recall). None if it was made under no
+    /// lock.
     pub recalled: Option<u64>,
 }
 
@@ -40,11 +40,5 @@ impl Valid {
             }
             Some(_) | None => self,
         }
-    }
-
-    /// Whether anything holds.
-    #[must_use]
-    pub fn is_any(&self) -> bool {
-        !self.names.is_zero() || !self.attributes.is_zero()
     }
 }

@@ -19,9 +19,11 @@
 //! * The time counts twice what was allowed: it begins for the believer when he hears the answer,
 //!   and he may be slow. Once it is known that he has [`heard`](LockClient::heard), it counts once
 //!   and a half.
-//! * From the start of a revoke nothing more may be believed. Under a lock that is new, or that
-//!   somebody here waits to write under, attributes may be, and [`BRIEF`]ly: hosts that change
-//!   things in one directory by turns have no names to recall, for which they would wait.
+//! * Under a lock that is being revoked, or new, or that somebody here waits to write under, only
+//!   attributes may be believed, and [`BRIEF`]ly: hosts that change things in one directory by
+//!   turns have no names to recall, for which they would wait.
+//! * What is brief has a recall of its own, when the last user has left: it waits for nobody, and
+//!   no answer comes after it.
 //! * Having names forgotten may wait for operations that wait for another lock, whose holder waits
 //!   in the same way. So the more often names were recalled under a lock, the longer it must be
 //!   held before more are told: the longest, if that has hung.
@@ -33,7 +35,7 @@
 //!
 //! What this module deliberately doesn't know: what is believed, by whom, and how he forgets it.
 
-use super::{Limits, Lock, LockClient, LockName, Mode, Revoke};
+use super::{Limits, Lock, LockClient, LockName, Mode, Phase, Revoke};
 use crate::list::List;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
@@ -60,6 +62,8 @@ pub struct Recall {
     pub number: u64,
     /// Whether there are names among it. To forget these may take a while.
     pub names: bool,
+    /// If it is one of [pages](super::pages), and of nothing else: what covers those that may stay.
+    pub pages: Option<Mode>,
 }
 
 /// What is believed under a lock.
@@ -67,12 +71,29 @@ pub struct Recall {
 pub(super) struct Belief {
     /// The right to read has been there since then.
     since: Instant,
-    /// Until when something may be believed.
+    /// Names, whose forgetting may wait for operations, and attributes that hold as long.
+    lasting: Told,
+    brief: Told,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Told {
+    /// Until when it may be believed.
     until: Instant,
-    /// Until when names may be, whose forgetting may wait for operations.
-    names_until: Instant,
     /// The recall that is at work; 0 for none.
     recall: u64,
+}
+
+impl Told {
+    const NOTHING: Told = Told::until(Instant(0));
+
+    const fn until(until: Instant) -> Told {
+        Told { until, recall: 0 }
+    }
+
+    fn awaits_recall(&self) -> bool {
+        self.until > Instant(0) && self.recall == 0
+    }
 }
 
 impl Belief {
@@ -80,11 +101,11 @@ impl Belief {
 
     /// Nothing, under a lock that was granted at this time.
     pub(super) const fn since(since: Instant) -> Belief {
-        Belief { since, until: Instant(0), names_until: Instant(0), recall: 0 }
+        Belief { since, lasting: Told::NOTHING, brief: Told::NOTHING }
     }
 
     fn forget(&mut self) {
-        (self.until, self.names_until) = (Instant(0), Instant(0));
+        *self = Belief::since(self.since);
     }
 }
 
@@ -117,22 +138,33 @@ impl Unrest {
 }
 
 impl Lock {
-    /// Until when something is believed that `to` doesn't cover, and that may still be forgotten.
-    pub(super) fn recalled_until(&self, to: Mode) -> Instant {
+    /// What is believed that `to` doesn't cover.
+    fn belief_beyond(&self, to: Mode) -> Belief {
         let forgets = self.mode.reads() && !to.reads();
-        let keeps = forgets && !is_active(Mutant::ReleaseWhileBelieved);
-        if keeps { self.belief.until } else { Instant(0) }
+        if forgets && !is_active(Mutant::ReleaseWhileBelieved) { self.belief } else { Belief::NONE }
+    }
+
+    /// Until when any of that is, if it isn't forgotten before.
+    pub(super) fn believed_until(&self, to: Mode) -> Instant {
+        self.belief_beyond(to).brief.until.max(self.recalled_until(to))
+    }
+
+    /// The same of names.
+    pub(super) fn recalled_until(&self, to: Mode) -> Instant {
+        self.belief_beyond(to).lasting.until
     }
 
     /// Whether names are to be forgotten.
     fn is_recalled(&self, now: Instant) -> bool {
-        let until = |revoke: Revoke| self.recalled_until(revoke.to).min(self.belief.names_until);
-        self.revoke.is_some_and(|revoke| until(revoke) > now)
+        self.revoke.is_some_and(|revoke| self.recalled_until(revoke.to) > now)
     }
 
     pub(super) fn is_to_be_recalled(&self) -> bool {
-        let unasked = self.belief.recall == 0;
-        unasked && self.revoke.is_some_and(|revoke| self.recalled_until(revoke.to) > Instant(0))
+        self.revoke.is_some_and(|Revoke { to, phase, .. }| {
+            let Belief { lasting, brief, .. } = self.belief_beyond(to);
+            let is_empty = matches!(phase, Phase::Emptying { .. }) && !self.users_beyond(to);
+            lasting.awaits_recall() || (is_empty && brief.awaits_recall())
+        })
     }
 }
 
@@ -141,68 +173,73 @@ impl LockClient<'_> {
     /// [`BRIEF`], which is not for names, or no time. To be asked before anything else happens to
     /// the lock.
     pub fn believe(&mut self, now: Instant, name: &LockName) -> Duration {
-        let valid = self.limits.valid;
-        if valid.is_zero() || self.is_suspended(now) {
+        let Limits { valid, believed, .. } = self.limits;
+        let time = believed.max(valid.saturating_mul(2));
+        if time.is_zero() || self.is_suspended(now) {
             return Duration::ZERO;
         }
         let Some(slot) = self.table.find(name) else { return Duration::ZERO };
         let lock = &mut self.locks[slot as usize];
-        let stays = lock.revoke.is_none() || is_active(Mutant::ValidityInRevoke);
-        if !lock.mode.reads() || !stays {
+        if !lock.mode.reads() {
             return Duration::ZERO;
         }
-        let until = now.plus(valid.saturating_mul(2));
-        lock.belief.until = until;
+        let until = now.plus(time);
         self.believed_until = self.believed_until.max(until);
-        if lock.writers_waiting > 0 || now < lock.belief.since.plus(self.unrest.calm(now, name)) {
+        let goes = lock.revoke.is_some() && !is_active(Mutant::ValidityInRevoke);
+        let is_new = now < lock.belief.since.plus(self.unrest.calm(now, name));
+        if valid.is_zero() || goes || is_new || lock.writers_waiting > 0 {
+            lock.belief.brief = Told::until(until);
+            if let Some(revoke) = lock.revoke.as_mut().filter(|revoke| !revoke.to.reads()) {
+                // The dropping has begun if this was the last user.
+                revoke.disturbed = true;
+                self.relist(slot);
+            }
             return BRIEF;
         }
-        lock.belief.names_until = until;
+        lock.belief.lasting.until = until;
         if is_active(Mutant::ValidityPastLease) { valid.saturating_mul(100) } else { valid }
     }
 
     /// A name has moved from one lock to another, perhaps the same, and what is believed of it with
     /// it.
     pub fn believe_moved(&mut self, now: Instant, from: &LockName, to: &LockName) {
-        let until = |name| Some(self.locks[self.table.find(name)? as usize].belief.names_until);
+        let until = |name| Some(self.locks[self.table.find(name)? as usize].belief.lasting.until);
         let is_believed = until(from).is_some_and(|until| until > now);
         let Some(slot) = self.table.find(to).filter(|_| is_believed) else { return };
         if is_active(Mutant::MovedNameKept) {
             return;
         }
-        let belief = &mut self.locks[slot as usize].belief;
-        belief.until = now.plus(self.limits.valid.saturating_mul(2));
-        belief.names_until = belief.until;
-        belief.recall = 0;
-        self.believed_until = self.believed_until.max(belief.until);
+        let until = now.plus(self.limits.valid.saturating_mul(2));
+        self.locks[slot as usize].belief.lasting = Told::until(until);
+        self.believed_until = self.believed_until.max(until);
         self.relist(slot);
-    }
-
-    /// What it was made with.
-    #[must_use]
-    pub fn limits(&self) -> &Limits {
-        &self.limits
     }
 
     /// The next thing to have forgotten.
     pub fn poll_recall(&mut self) -> Option<Recall> {
         let slot = self.recalls.pop_front(self.in_recalls)?;
         let name = self.table.name(slot).expect("a lock that is being given back");
+        if let pages @ Some(_) = self.locks[slot as usize].recall_pages() {
+            self.relist(slot);
+            return Some(Recall { name, number: self.recalled, names: false, pages });
+        }
         self.recalled += 1;
         let belief = &mut self.locks[slot as usize].belief;
-        belief.recall = self.recalled;
-        Some(Recall { name, number: self.recalled, names: belief.names_until > Instant(0) })
+        let names = belief.lasting.awaits_recall();
+        let told = if names { &mut belief.lasting } else { &mut belief.brief };
+        told.recall = self.recalled;
+        self.relist(slot);
+        Some(Recall { name, number: self.recalled, names, pages: None })
     }
 
     /// Whoever was told what is recalled has heard it. So its time has begun, and counts once; and
     /// half of it more, for his clock may be coarse.
     pub fn heard(&mut self, now: Instant, recall: &Recall) {
         let Some(slot) = self.table.find(&recall.name) else { return };
-        let belief = &mut self.locks[slot as usize].belief;
-        if belief.recall == recall.number {
+        let told = &mut self.locks[slot as usize].belief.lasting;
+        if told.recall == recall.number {
             let valid = self.limits.valid;
-            belief.until = belief.until.min(now.plus(valid + valid / 2));
-            belief.names_until = belief.names_until.min(belief.until);
+            told.until = told.until.min(now.plus(valid + valid / 2));
         }
     }
 
@@ -234,14 +271,17 @@ impl LockClient<'_> {
     /// What a recall has asked for is forgotten. Of one that isn't at work any more, nothing.
     pub fn forgotten(&mut self, now: Instant, recall: &Recall) {
         let Some(slot) = self.table.find(&recall.name) else { return };
+        if let Some(kept) = recall.pages {
+            return self.pages_forgotten(now, slot, kept);
+        }
         let belief = &mut self.locks[slot as usize].belief;
-        if belief.recall == recall.number {
-            if belief.names_until > Instant(0) {
+        let told = if recall.names { &mut belief.lasting } else { &mut belief.brief };
+        if told.recall == recall.number {
+            if recall.names {
                 let calm = self.unrest.calm(now, &recall.name).saturating_mul(UNREST);
                 self.unrest.note(now, recall.name, calm.min(self.limits.calm_max));
             }
-            belief.forget();
-            belief.recall = 0;
+            *told = Told::NOTHING;
             self.advance(now, slot);
             self.trim(now);
         }
@@ -250,8 +290,7 @@ impl LockClient<'_> {
     /// The time of what was told under a lock is over. If names were being recalled, that has
     /// hung.
     pub(super) fn note_recall_over(&mut self, now: Instant, slot: u32) {
-        let Belief { recall, names_until, .. } = self.locks[slot as usize].belief;
-        if recall != 0 && names_until > Instant(0) {
+        if self.locks[slot as usize].belief.lasting.recall != 0 {
             let name = self.table.name(slot).expect("a lock that is being given back");
             self.unrest.note(now, name, self.limits.calm_max);
         }
@@ -262,6 +301,7 @@ impl LockClient<'_> {
         self.believed_until = Instant(0);
         for slot in 0..self.table.slots() {
             self.locks[slot as usize].belief.forget();
+            self.locks[slot as usize].pages.forget(Mode::Null);
         }
         let mut next = self.revoking.front();
         while let Some(slot) = next {

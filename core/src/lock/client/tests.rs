@@ -300,6 +300,7 @@ fn a_lock_goes_before_what_was_told_is_forgotten() -> bool {
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Read);
     revoke(&mut client, START, 5, Mode::Null);
+    client.believe(at(1_000), &name());
     client.release_all(at(1_000), OpId(0));
     let mut now = at(1_000);
     while client.poll_action().is_none() {
@@ -329,6 +330,7 @@ fn who_goes_on_reading_need_not_forget() {
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.release_all(START, OpId(0));
+    client.believe(START, &name());
     revoke(&mut client, at(500), 5, Mode::Read);
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
 }

@@ -29,7 +29,8 @@ pub(super) fn begin(world: &mut World, host: HostId, op: Op) -> u64 {
     begin_with(world, host, op, &[])
 }
 
-fn begin_with(world: &mut World, host: HostId, op: Op, data: &[u8]) -> u64 {
+/// The same, of one that brings bytes.
+pub(super) fn begin_with(world: &mut World, host: HostId, op: Op, data: &[u8]) -> u64 {
     let call = Call { user: User::ROOT, now: Time { sec: 1, nsec: 0 }, op, data: data.to_vec() };
     world.with(host, |at: &mut Platform, _| at.call(call)).expect("it runs")
 }
@@ -74,6 +75,15 @@ pub(super) fn create_named(world: &mut World, host: HostId, name: &str) -> Resul
     match call(world, host, op)?.reply {
         Reply::Created(attr, handle) => Ok(File { host, ino: attr.ino, handle }),
         reply => panic!("{reply:?} to a creation"),
+    }
+}
+
+/// Opens it at another mount.
+pub(super) fn open(world: &mut World, host: HostId, file: File) -> Result<File, Violation> {
+    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    match call(world, host, Op::Open { ino: file.ino, how })?.reply {
+        Reply::Opened(handle) => Ok(File { host, handle, ..file }),
+        reply => panic!("{reply:?} to an opening"),
     }
 }
 

@@ -53,9 +53,13 @@ fn a_lock_stays_until_what_was_told_is_forgotten_and_serves_meanwhile() {
     let asked = client.acquire(soon, OpId(1), name(), Mode::Read, Class::Ordinary);
     assert!(matches!(asked, Ok(Acquired::Held { .. })), "the recall may wait for it");
     let believed = client.believe(soon, &name());
-    assert!(believed.is_zero(), "it would have to be recalled again");
-    client.release_all(soon, OpId(1));
+    assert_eq!(believed, BRIEF, "names would have to be recalled again");
     client.forgotten(soon, &recall);
+    assert_eq!(client.poll_recall(), None, "a user is left");
+    client.release_all(soon, OpId(1));
+    let last = client.poll_recall().filter(|last| !last.names).expect("attributes were told");
+    assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, None);
+    client.forgotten(soon, &last);
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, drops(Mode::Null, 0));
 }
 
@@ -80,8 +84,9 @@ fn the_more_often_names_are_recalled_the_longer_a_lock_is_held_before_more_are_t
     for generation in 5..10 {
         assert_eq!(client.believe(now, &name()), VALID);
         revoke(&mut client, now, generation, Mode::Null);
-        let recall = client.poll_recall().expect("something is believed");
-        client.forgotten(now, &recall);
+        while let Some(recall) = client.poll_recall() {
+            client.forgotten(now, &recall);
+        }
         assert_eq!(pass(&mut client, now).1, drops(Mode::Null, 0));
         client.caches_dropped(now, &name());
         assert_eq!(client.poll_message(now), Some(released(generation, Mode::Null)));

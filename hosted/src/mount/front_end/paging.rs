@@ -1,0 +1,102 @@
+//! Does what the book of [pages](crate::mount::pages) says: has the kernel drop some, and lets
+//! requests go on that have waited for that.
+//!
+//! What this module deliberately doesn't know: which pages, and why.
+
+use super::{Core, CoreHandle, FrontEnd, Waiting, locked};
+use crate::fuse::{Replies, have_run};
+use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId};
+use outrider_core::format::Ino;
+
+/// What a request has to do with pages.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Paging {
+    None,
+    /// It opens this file, or the one that its answer names.
+    Opens(Option<Ino>, OpenAccess),
+    /// It stands in the line of this file.
+    InLine(Ino),
+}
+
+impl Paging {
+    pub(super) fn of(op: &Op) -> Paging {
+        match op {
+            Op::Open { ino, how } => Paging::Opens(Some(*ino), how.access),
+            Op::Create { how, .. } => Paging::Opens(None, how.access),
+            Op::Tmpfile { .. } => Paging::Opens(None, OpenAccess::ReadWrite),
+            _ => Pages::line_of(op).map_or(Paging::None, Paging::InLine),
+        }
+    }
+}
+
+impl<H: CoreHandle> FrontEnd<H> {
+    /// Notes an answer that is about to be written to this thread; what is to be done after it.
+    pub(super) fn note_paging(
+        &self,
+        replies: &Replies,
+        (id, pid): (RequestId, u32),
+        paging: Paging,
+        result: &Result<Reply, OpError>,
+    ) -> Vec<Next> {
+        let open = |file, access| {
+            let caching = locked(&self.pages).open(file, access, pid, replies.caching());
+            replies.open_with(id, caching);
+            Vec::new()
+        };
+        match (paging, result) {
+            (Paging::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
+                open((ino, *handle), access)
+            }
+            (Paging::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
+                open((attr.ino, *handle), access)
+            }
+            (Paging::InLine(ino), Ok(Reply::Count(bytes))) => {
+                locked(&self.pages).leave(ino, id, Some(*bytes))
+            }
+            (Paging::InLine(ino), _) => locked(&self.pages).leave(ino, id, None),
+            (Paging::None | Paging::Opens(..), _) => Vec::new(),
+        }
+    }
+
+    /// Does these things. Doesn't wait.
+    pub(super) fn go_on(&self, all: impl IntoIterator<Item = Next>) {
+        for next in all {
+            match next {
+                Next::Submit(id, request) => match self.refusal(&request) {
+                    Some(error) => self.finish(id, Err(error), None),
+                    None => self.deliver(&mut self.feed(Some(Waiting { id, request }))),
+                },
+                Next::Attempt(_) | Next::Forgotten(_) => self.hand_on(next),
+            }
+        }
+    }
+
+    /// Leaves it to a thread that holds no lock, and that nobody misses if it waits.
+    pub(super) fn hand_on(&self, next: Next) {
+        let Some(this) = self.this.upgrade() else { return };
+        self.droppers.run(move || {
+            let mut next = Some(next);
+            while let Some(Next::Attempt(id)) = next {
+                next = this.attempt(id);
+            }
+            match next {
+                Some(Next::Forgotten(recall)) => {
+                    this.enter(|core, now| core.forgotten(now, &recall));
+                }
+                next => this.go_on(next),
+            }
+        });
+    }
+
+    fn attempt(&self, id: DroppingId) -> Option<Next> {
+        let Attempt { ino, ranges, readers } = locked(&self.pages).attempt(id)?;
+        let notifier = self.replies.get()?.notifier();
+        for range in ranges {
+            // It fails when the connection has ended: nothing more can be done then.
+            let _ = notifier.drop_range(ino, range);
+        }
+        have_run(readers);
+        locked(&self.pages).dropped(id, ino)
+    }
+}

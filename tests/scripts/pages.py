@@ -1,0 +1,211 @@
+"""What kernels keep of files, while two hosts use them: pages.py MOUNT MOUNT SECONDS CASE...
+
+SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need mounts with
+-o pagecache, "followed" needs them without.
+"""
+
+import ctypes
+import mmap
+import os
+import platform
+import random
+import struct
+import sys
+import time
+import traceback
+
+PAGE = mmap.PAGESIZE
+HOSTS = sys.argv[1:3]
+SECONDS = float(sys.argv[3])
+
+
+def make(name, data):
+    """A new file; its paths on both hosts."""
+    paths = [f"{host}/{name}" for host in HOSTS]
+    with open(paths[0], "wb") as file:
+        file.write(data)
+    # A mount hears later that a file was closed.
+    time.sleep(0.05)
+    return paths
+
+
+def content(path):
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def rounds():
+    """1, 2, ... for as long as a race goes on, and at least a few."""
+    end, count = time.monotonic() + SECONDS, 0
+    while count < 3 or time.monotonic() < end:
+        count += 1
+        yield count
+
+
+def race(*jobs):
+    """Runs each in a process of its own."""
+    pids = []
+    for job, *arguments in jobs:
+        pids.append(os.fork())
+        if pids[-1] == 0:
+            try:
+                job(*arguments)
+                os._exit(0)
+            except Exception:
+                traceback.print_exc()
+                os._exit(1)
+    ends = [os.waitpid(pid, 0)[1] for pid in pids]
+    assert not any(ends), ends
+
+
+def kept():
+    """A file is read from the mount once, until it changes; also if size and time stay."""
+
+    def reads():
+        lines = os.getxattr(HOSTS[1], "outrider.counters").decode().splitlines()
+        return dict(line.split() for line in lines)["fuse.read"]
+
+    paths = make("kept", b"first")
+    assert content(paths[1]) == b"first"
+    before, old = reads(), os.stat(paths[1])
+    assert content(paths[1]) == b"first" and reads() == before
+    reader = os.open(paths[1], os.O_RDONLY)
+    for path, text in zip(paths, [b"there", b"here!"]):
+        os.write(os.open(path, os.O_WRONLY), text)
+        os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
+        assert os.pread(reader, 9, 0) == text
+
+
+def copied():
+    """What the kernel copies by itself is what was written last."""
+    paths = make("copied", b"----")
+    writer, (out, into) = os.open(paths[0], os.O_WRONLY), os.pipe()
+    copy = os.open(f"{HOSTS[1]}/copy", os.O_RDWR | os.O_CREAT)
+    ways = [
+        lambda fd: os.read(out, os.sendfile(into, fd, 0, 4)),
+        lambda fd: os.read(out, os.splice(fd, into, 4, 0)),
+        lambda fd: os.pread(copy, os.copy_file_range(fd, copy, 4, 0, 0), 0),
+    ]
+    for access in [os.O_RDONLY, os.O_RDWR]:
+        reader = os.open(paths[1], access)
+        for way in 2 * ways:
+            text = random.randbytes(4)
+            os.pwrite(writer, text, 0)
+            assert way(reader) == text
+
+
+def asynchronous():
+    """A read by native AIO gets what another host has appended."""
+    setup, submit, events = (206, 209, 208) if platform.machine() == "x86_64" else (0, 2, 4)
+    call, long = ctypes.CDLL(None).syscall, ctypes.c_long
+    paths = make("asynchronous", bytes(PAGE))
+    reader = os.open(paths[1], os.O_RDONLY | os.O_DIRECT)
+    os.pwrite(os.open(paths[0], os.O_WRONLY), b"more", PAGE)
+    context, room, event = long(), ctypes.create_string_buffer(PAGE), (ctypes.c_int64 * 4)()
+    request = ctypes.c_char_p(struct.pack("20xIQQq16x", reader, ctypes.addressof(room), PAGE, PAGE))
+    assert call(setup, 1, ctypes.byref(context)) == 0
+    assert call(submit, context, long(1), ctypes.byref(request)) == 1
+    assert call(events, context, long(1), long(1), event, None) == 1
+    assert (event[2], room.value) == (4, b"more")
+
+
+def mapped():
+    """Mappings and calls see each other's changes, and nobody syncs."""
+    files = [os.open(path, os.O_RDWR) for path in make("mapped", b"-" * PAGE)]
+    one, other = [mmap.mmap(fd, PAGE) for fd in files]
+    assert other[:3] == b"---"
+    os.pwrite(files[0], b"a", 0)
+    other[1:2] = b"b"
+    assert os.pread(files[0], 3, 0) == b"ab-"
+    one[2:3] = b"c"
+    assert other[:3] == one[:3] == b"abc"
+
+
+def counted():
+    """Each counts in bytes of its own in the same pages, by stores or by calls: none is lost."""
+    pages = 1000
+    paths = make("counted", bytes(pages * PAGE))
+
+    def count(host, own, stores):
+        fd = os.open(paths[host], os.O_RDWR)
+        numbers, last = memoryview(mmap.mmap(fd, 0)).cast("Q"), {}
+        for number in rounds():
+            at = random.choice([0, random.randrange(pages)]) * PAGE // 8 + own
+            assert numbers[at] == last.get(at, 0), (own, at, numbers[at], last.get(at))
+            if stores:
+                numbers[at] = number
+            else:
+                os.pwrite(fd, struct.pack("Q", number), 8 * at)
+                os.ftruncate(fd, pages * PAGE)
+            last[at] = number
+        there = memoryview(content(paths[1 - host])).cast("Q")
+        assert all(there[at] == number for at, number in last.items())
+
+    race(*[(count, own % 2, own, own < 4) for own in range(6)])
+
+
+def followed(at_once=True):
+    """Who follows a file sees all that has been appended, and nothing else."""
+    paths = make("followed", b"x")
+    readers = [os.open(path, os.O_RDONLY) for path in 2 * paths]
+    appended = memoryview(mmap.mmap(-1, 16)).cast("Q")
+
+    def append(host):
+        fd = os.open(paths[host], os.O_WRONLY | os.O_APPEND)
+        for _ in rounds():
+            appended[host] += os.write(fd, b"x" * 37)
+
+    def follow(fd):
+        seen = 0
+        for _ in rounds():
+            least, more = 1 + sum(appended), os.read(fd, 1 << 20)
+            seen += len(more)
+            assert not more.strip(b"x"), (seen, more)
+            assert more or seen >= least or not at_once, (seen, least)
+
+    race((append, 0), (append, 1), *[(follow, fd) for fd in readers])
+
+
+def trailed():
+    """The same through pages, where he may come to its end too early."""
+    followed(at_once=False)
+
+
+def sought():
+    """A file ends behind all that another host has appended."""
+    paths = make("sought", b"")
+    appended = memoryview(mmap.mmap(-1, 8)).cast("Q")
+
+    def append(fd):
+        for _ in rounds():
+            appended[0] += os.write(fd, b"x")
+            time.sleep(random.random() / 500)
+
+    def seek(fd):
+        for _ in rounds():
+            least, end = appended[0], os.lseek(fd, 0, os.SEEK_END)
+            assert end >= least, (end, least)
+            time.sleep(random.random() / 500)
+
+    race((append, os.open(paths[0], os.O_WRONLY)), (seek, os.open(paths[1], os.O_RDONLY)))
+
+
+def crowded():
+    """More pages are asked for than a mount has slots, while what was stored must be written."""
+    paths = make("crowded", bytes(1500 * PAGE))
+
+    def crowd(host):
+        fd = os.open(paths[host], os.O_RDWR)
+        numbers = memoryview(mmap.mmap(fd, 0)).cast("Q")
+        for number in rounds():
+            assert numbers[host] == number - 1
+            numbers[host] = number
+            for page in range(0, 1500, 2):
+                os.posix_fadvise(fd, page * PAGE, PAGE, os.POSIX_FADV_WILLNEED)
+
+    race((crowd, 0), (crowd, 1))
+
+
+for case in sys.argv[4:]:
+    race((globals()[case],))
+    print(case, "is right", flush=True)

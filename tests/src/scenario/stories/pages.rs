@@ -1,0 +1,99 @@
+//! Stories of a kernel that has pages of a file which another mount wants. The story is that
+//! kernel, and a slow one.
+//!
+//! What this module deliberately doesn't know: how a kernel finds its pages.
+
+use super::calls::{File, begin, begin_with, create, end, open};
+use super::run;
+use crate::check::Violation;
+use crate::platform::Platform;
+use crate::scenario::mount;
+use crate::time::{MINUTE, SECOND};
+use crate::trace::HostId;
+use crate::world::World;
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::lock::Mode;
+
+const MAPPER: HostId = HostId(1);
+const OTHER: HostId = HostId(2);
+
+/// The write waits until the pages are gone, and what is asked for meanwhile shows it.
+pub(super) fn mapped_and_written() -> Result<(), Violation> {
+    let (mut world, mapped, other) = mapping(23, false)?;
+    let world = &mut world;
+    let written = write(world, other, WriteAt::Offset(0), b"new");
+    run(world, 10 * SECOND)?;
+    require(world, !has_ended(world, OTHER, written), "a page has outlived its lock")?;
+    let asked = read_pages(world, mapped, false);
+    run(world, SECOND)?;
+    forget(world, Mode::Null)?;
+    end(world, OTHER, written)?;
+    let page = end(world, MAPPER, asked)?.data;
+    require(world, page == b"new", "a page was read that its recall has missed")
+}
+
+/// The read waits until what was stored is written, past all who wait for more pages.
+pub(super) fn stored_and_read() -> Result<(), Violation> {
+    let (mut world, mapped, File { ino, handle, .. }) = mapping(24, true)?;
+    let world = &mut world;
+    let read = begin(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 });
+    run(world, SECOND)?;
+    require(world, !has_ended(world, OTHER, read), "a read has missed what was stored")?;
+    let slots = MountLimits::small().requests;
+    let asked: Vec<u64> = (1..slots).map(|_| read_pages(world, mapped, true)).collect();
+    run(world, SECOND)?;
+    let stored = write(world, mapped, WriteAt::Mapped(0), b"new");
+    run(world, SECOND)?;
+    require(world, has_ended(world, MAPPER, stored), "a page and its lock wait for each other")?;
+    forget(world, Mode::Read)?;
+    for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
+        let data = end(world, host, call)?.data;
+        require(world, data == b"new", "what was stored is lost")?;
+    }
+    Ok(())
+}
+
+/// A world with a file that is open at two mounts, the first of which has its page.
+fn mapping(seed: u64, stores: bool) -> Result<(World, File, File), Violation> {
+    let mut world = mount::calm(seed, 2, MountLimits::small());
+    let is_mounted = |world: &World, host| {
+        world.guest(host).is_some_and(|at: &Platform| at.mount.state() == MountState::Mounted)
+    };
+    world.run_until(MINUTE, |world| is_mounted(world, MAPPER) && is_mounted(world, OTHER))?;
+    let other = create(&mut world, OTHER)?;
+    let written = write(&mut world, other, WriteAt::Offset(0), b"old");
+    end(&mut world, OTHER, written)?;
+    let mapped = open(&mut world, MAPPER, other)?;
+    let asked = read_pages(&mut world, mapped, stores);
+    assert_eq!(end(&mut world, MAPPER, asked)?.data, b"old");
+    Ok((world, mapped, other))
+}
+
+fn read_pages(world: &mut World, File { host, ino, handle }: File, stores: bool) -> u64 {
+    begin(world, host, Op::ReadPages { ino, handle, at: 0, len: 4096, stores })
+}
+
+fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data: &[u8]) -> u64 {
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    begin_with(world, host, op, data)
+}
+
+/// Answers the recall, which must leave the pages that this covers.
+fn forget(world: &mut World, kept: Mode) -> Result<(), Violation> {
+    let recalled = world.with(MAPPER, |at: &mut Platform, now| {
+        let recall = at.recalls.pop_front()?;
+        at.mount.forgotten(now, &recall);
+        recall.pages
+    });
+    require(world, recalled.flatten() == Some(kept), "these pages were not recalled")
+}
+
+fn has_ended(world: &World, host: HostId, call: u64) -> bool {
+    world.guest(host).is_some_and(|at: &Platform| at.has_ended(call))
+}
+
+fn require(world: &World, holds: bool, what: &str) -> Result<(), Violation> {
+    let violation = || Violation { at: world.now(), checker: "story", what: what.to_owned() };
+    holds.then_some(()).ok_or_else(violation)
+}
