@@ -23,7 +23,8 @@ ROWS = 100_000
 SQLITE = f"""
 import sqlite3, sys
 base = sqlite3.connect(sys.argv[1], isolation_level=None)
-base.executescript(f"pragma journal_mode={{sys.argv[2]}}; pragma synchronous=extra; create table t(n)")
+base.executescript(f"pragma journal_mode={{sys.argv[2]}}; pragma synchronous=extra")
+base.executescript("create table t(n)")
 for number in range(1, {ROWS}):
     base.execute("insert into t values (?)", [number])
     print(number, flush=True)
@@ -108,11 +109,12 @@ def race(cluster: Cluster, seconds: str) -> None:
         for at in cluster.mounts[1].at, ext4:
             server = Postgres(cluster, at / "data")
             if turn == 0:
-                run(*server.client("pgbench", "-i", "-s", 10))
-            said = run(*server.client("pgbench", "-c", 4, "-T", seconds))
+                run(*server.client("pgbench", "-i", "-s", 10, "postgres"))
+            said = run(*server.client("pgbench", "-c", 4, "-T", seconds, "postgres"))
             rates.append(float(re.findall(r"tps = ([0-9.]+)", said)[0]))
             server.stop()
-        print(f"pgbench: {rates[0]:.0f} a second, on ext4 {rates[1]:.0f}: {rates[0] / rates[1]:.2f}")
+        ours, ext4 = rates
+        print(f"pgbench: {ours:.0f} a second, on ext4 {ext4:.0f}: {ours / ext4:.2f}")
 
 
 def main(seconds: str = "10") -> None:

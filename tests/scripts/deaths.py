@@ -1,4 +1,4 @@
-"""Four mounts sync small files while they, the leader and their paths are killed, paused and cut off.
+"""Four mounts sync small files while they and the leader are killed, paused and cut off.
 
     OUTRIDER=PROGRAM python3 -B tests/scripts/deaths.py [MINUTES [SEED]]
 
@@ -120,7 +120,8 @@ def main(minutes: str = "10", seed: str = "1") -> None:
         while time.monotonic() < end:
             time.sleep(draw.uniform(0.5, 2))
             for who in draw.choice([["mount"], ["mount"], ["leader"], ["leader", "mount"]]):
-                fault = draw.choice(["killed", "without power", "paused", "cut off", "without device"])
+                faults_known = ["killed", "without power", "paused", "cut off", "without device"]
+                fault = draw.choice(faults_known)
                 struck[f"{who} {fault}"] += 1
                 host = leader(cluster) if who == "leader" else draw.choice(cluster.mounts)
                 strike(host, fault, draw.choice([0.3, 1.5, 3, 13]))
@@ -139,7 +140,8 @@ def main(minutes: str = "10", seed: str = "1") -> None:
         back = [name for name in removed if (at / name).exists()]
         print(", ".join(f"{what}: {count}" for what, count in sorted(struck.items())))
         print(f"{len(cluster.said('are replayed'))} transactions replayed from journals")
-        print(f"{len(synced)} files synced, {len(lost)} lost; {len(removed)} removed, {len(back)} back")
+        print(f"{len(synced)} files synced, {len(lost)} lost")
+        print(f"{len(removed)} removed, {len(back)} back")
         if lost or back:
             sys.exit(f"among them {lost[:5]} {back[:5]}")
         print(cluster.check())

@@ -195,6 +195,6 @@ class Cluster(contextlib.ExitStack):
         found = first.ask("check", first.device)
         lent = found["counts"]["blocks"]["lent"]
         waiting = first.ask("print", first.device, "alloc")["alloc"]["quarantine"]
-        if lent or any("client" in each for each in waiting) or self.said("is damaged"):
-            raise RuntimeError(f"{found}, {waiting}, {self.said('is damaged')}")
+        if lent or any("client" in each for each in waiting) or self.said("last syncs are lost"):
+            raise RuntimeError(f"{found}, {waiting}, {self.said('last syncs are lost')}")
         return f"check: clean, {found['counts']['inodes']} inodes, no block is left with a mount"

@@ -1,4 +1,4 @@
-"""What small synced files ask of the device, with a journal and without; and how long a replay takes.
+"""What small synced files ask of the device, with a journal and without; what a replay takes.
 
     OUTRIDER=PROGRAM python3 -B tests/scripts/syncs.py
 
