@@ -19,6 +19,7 @@ pub mod block;
 pub mod btree;
 pub mod extent;
 pub mod extents;
+pub mod head;
 pub mod id;
 pub mod item;
 pub mod journal;

@@ -183,6 +183,8 @@ mutants! {
     LostRootIgnored,
     /// A voter writes its block without having looked whether the volume is still there.
     WriteWithoutLook,
+    /// A device that bears another's label is used, because the super block is still there.
+    HeadIgnored,
     /// A mount goes to the leader that its device names, though it doesn't see it write there.
     LeaderNotSeen,
     /// A volume that is mounted as one that nobody changes is used, and that isn't noticed.
@@ -207,6 +209,8 @@ mutants! {
     FileLocksLostInYield,
     /// What was locked through an open file stays locked when that is gone.
     FileLockOutlivesOwner,
+    /// A mount that has lost its file locks lets its programs believe that they have them.
+    FileLockLostQuietly,
     /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
     VacancyBeforeWelcome,
 }

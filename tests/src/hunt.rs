@@ -55,8 +55,8 @@
 //! * [`Mutant::ChecksumSkipped`]: where whole clusters are simulated no block is damaged. The tests
 //!   of damage notice it.
 //! * [`Mutant::LostRootIgnored`]: no root rots there.
-//! * [`Mutant::WriteWithoutLook`], [`Mutant::MountWithoutLook`]: nobody gives the device to
-//!   something else there.
+//! * [`Mutant::WriteWithoutLook`], [`Mutant::MountWithoutLook`], [`Mutant::HeadIgnored`]: nobody
+//!   gives the device to something else there.
 //! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::FrozenWithoutLook`],
 //!   [`Mutant::ArrivalNotSeen`]: there is no copy of the device there.
 //! * [`Mutant::VacancyBeforeWelcome`]: there, mounts come and go while servers go on. A mount that
@@ -199,12 +199,16 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::LostRootIgnored => {
             (None, Told::Core("a_leader_that_ignores_a_lost_root_would_go_on_from_the_one_before"))
         }
+        Mutant::HeadIgnored => {
+            (None, Told::Core("voters_write_nothing_to_a_device_that_another_has_labelled"))
+        }
         Mutant::WriteWithoutLook => {
             (None, Told::Core("voters_that_do_not_look_would_write_into_what_replaced_the_volume"))
         }
         Mutant::FileLockInRecovery
         | Mutant::FileLocksUnreported
         | Mutant::FileLocksLostInYield
+        | Mutant::FileLockLostQuietly
         | Mutant::FileLockOutlivesOwner => {
             (None, Told::Core("each_mistake_with_file_locks_is_noticed"))
         }

@@ -387,7 +387,8 @@ impl<'m> FileLockClient<'m> {
         for asked in self.asked.iter_mut() {
             // What was granted and not heard of is lost, too.
             if asked.stage != Stage::Over(Outcome::Interrupted) {
-                asked.stage = Stage::Over(Outcome::Lost);
+                let is_quiet = is_active(Mutant::FileLockLostQuietly);
+                asked.stage = Stage::Over(if is_quiet { Outcome::Done } else { Outcome::Lost });
             }
         }
     }

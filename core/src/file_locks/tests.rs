@@ -391,6 +391,7 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::FileLocksUnreported,
         Mutant::FileLocksLostInYield,
         Mutant::FileLockOutlivesOwner,
+        Mutant::FileLockLostQuietly,
     ] {
         activate(Some(mutant));
         let noticed = (0..200).any(|seed| run(seed, false).is_err());

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! block  0        a marker for programs that don't know volumes
-//!        1..16    not ours: boot sectors, partition tables
+//!        1..16    never written; who labels block 0 or 1 takes the device away
 //!        16       super block
 //!        32..39   quorum blocks, one for each of 7 slots
 //!        48       bulletin: changes whenever a mount with a journal is evicted

@@ -17,8 +17,28 @@ pub const WHOLE_DEVICE: [u8; 16] =
 /// Where the signature of an MBR stands.
 const SIGNATURE: usize = 510;
 
+/// The whole of it.
+pub const SECTOR: [u8; 512] = {
+    let mut sector = [0; 512];
+    let (_, table) = sector.split_at_mut(ENTRY);
+    table.split_at_mut(WHOLE_DEVICE.len()).0.copy_from_slice(&WHOLE_DEVICE);
+    (sector[SIGNATURE], sector[SIGNATURE + 1]) = (0x55, 0xaa);
+    sector
+};
+
 /// Writes it into a block that is zero.
 pub fn emit(block: &mut Block) {
-    block.0[ENTRY..][..WHOLE_DEVICE.len()].copy_from_slice(&WHOLE_DEVICE);
-    block.0[SIGNATURE..][..2].copy_from_slice(&[0x55, 0xaa]);
+    block.0[..SECTOR.len()].copy_from_slice(&SECTOR);
+}
+
+/// Whether a device that begins so has an MBR with a partition that is not the marker's: one with
+/// a type and a size, both of its own.
+#[must_use]
+pub fn has_partitions(start: &[u8]) -> bool {
+    let is_own = |entry: &[u8]| {
+        let (kind, size) = (entry[4], &entry[12..]);
+        kind != 0 && kind != WHOLE_DEVICE[4] && size != [0; 4] && size != &WHOLE_DEVICE[12..]
+    };
+    start.get(SIGNATURE..SECTOR.len()) == Some(&SECTOR[SIGNATURE..])
+        && start[ENTRY..SIGNATURE].chunks(WHOLE_DEVICE.len()).any(is_own)
 }

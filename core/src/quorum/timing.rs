@@ -133,7 +133,7 @@ impl Timing {
     }
 
     /// Block requests per second of a voter in an otherwise idle cluster, rounded up: reads of all
-    /// [`SLOTS`] blocks; a look at the super block, its own write, and a flush. The reads of one
+    /// [`SLOTS`] blocks; a look of three reads, its own write, and a flush. The reads of one
     /// scan stand at consecutive addresses and are submitted together, so a platform may merge them
     /// into one.
     #[must_use]
@@ -143,7 +143,7 @@ impl Timing {
         } else {
             (self.scan_ms, self.heartbeat_ms)
         };
-        (SLOTS as u32 * 1000).div_ceil(scan_ms) + 3000_u32.div_ceil(write_ms)
+        (SLOTS as u32 * 1000).div_ceil(scan_ms) + 5000_u32.div_ceil(write_ms)
     }
 
     pub(super) fn lease(&self) -> Duration {

@@ -33,7 +33,7 @@
 //! * What the own block is to show is derived from the state, never stored beside it.
 //! * The voter may act only in `Leading`, before the end of its lease; nothing leads back there but
 //!   a new claim.
-//! * Each write follows a look at the super block. Where something else has taken the volume's
+//! * Each write follows a look at the device. Where something else has taken the volume's
 //!   place nothing is written, not even to heal the own block, and the voter ends.
 //! * In `Draining` nothing is written. `Resigned` is shown only after the owner has said that
 //!   nothing of the term is in flight, so whoever reads it has a proof of that.
@@ -45,8 +45,10 @@
 //! exists.
 
 mod judge;
+mod look;
 mod write;
 
+use self::look::Look;
 use self::write::{FLUSH, LOOK, WRITE, Writing};
 use super::scan::{Scan, ScanBlocks, Sight};
 use super::timing::{Timing, TimingError, earlier, ms};
@@ -291,9 +293,10 @@ pub enum Trouble {
     Blind(Slot),
 }
 
-/// The memory of a [`Voter`]: a block for each slot that is read, and one to write.
+/// The memory of a [`Voter`]: a block for each slot that is read, those of a look, one to write.
 pub struct VoterBlocks<'m> {
     scan: ScanBlocks<'m>,
+    look: Look<'m>,
     own: Option<&'m mut Block>,
 }
 
@@ -302,7 +305,7 @@ impl<'m> VoterBlocks<'m> {
     pub fn carve(arena: &mut Arena<'m>) -> Result<VoterBlocks<'m>, ArenaFull> {
         let scan = ScanBlocks::carve(arena)?;
         let own = arena.slice(1, |_| Block::ZERO)?.first_mut();
-        Ok(VoterBlocks { scan, own })
+        Ok(VoterBlocks { scan, look: Look::carve(arena)?, own })
     }
 }
 
@@ -364,6 +367,7 @@ pub struct Voter<'m> {
     identity: Identity,
     phase: Phase,
     scan: Scan<'m>,
+    look: Look<'m>,
     own: Option<&'m mut Block>,
     writing: Writing,
     /// When the look began that the next write rests on.
@@ -415,7 +419,7 @@ pub struct Voter<'m> {
 
 impl<'m> Voter<'m> {
     /// How many tags from [`Config::tag_base`] on are its own.
-    pub const TAGS: u64 = LOOK + 1;
+    pub const TAGS: u64 = LOOK + look::READS as u64;
 
     /// A voter that watches its slot.
     pub fn new(
@@ -433,6 +437,7 @@ impl<'m> Voter<'m> {
             identity,
             phase: Phase::Watching { since: None },
             scan: Scan::new(volume, base, voters, &timing, tag_base, blocks.scan),
+            look: blocks.look,
             own: blocks.own,
             writing: Writing::Idle,
             looked: None,
@@ -703,8 +708,8 @@ impl<'m> Voter<'m> {
     }
 
     /// The next request to submit. A lease counts from here, so a request is to be submitted at
-    /// once, or counts as in flight. At most one write or flush, and one read of each slot, at a
-    /// time.
+    /// once, or counts as in flight. At most one look, write or flush, and one read of each slot,
+    /// at a time.
     pub fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         self.expire(now);
         self.expire_scan(now);
@@ -726,6 +731,7 @@ impl<'m> Voter<'m> {
         let write = match self.writing {
             Writing::Idle => self.write_due(),
             Writing::FlushDue(_) => Some(Instant::default()),
+            Writing::Look(_) if self.look.has_reads() => Some(Instant::default()),
             Writing::Look(_) | Writing::Write(_) | Writing::Flush(_) => None,
         };
         let scan = if self.scan.is_idle() { self.scan_due() } else { self.scan.deadline() };
@@ -736,7 +742,8 @@ impl<'m> Voter<'m> {
     pub fn handle_completion(&mut self, now: Instant, done: Completion<'m>) {
         self.expire(now);
         match done.tag.0 - self.config.tag_base {
-            WRITE | FLUSH | LOOK => self.on_write_step(now, done),
+            WRITE | FLUSH => self.on_write_step(now, done),
+            tag @ LOOK.. => self.on_look_step(now, tag - LOOK, done),
             _ => {
                 if self.scan.handle_completion(now, done) {
                     self.on_scan(now);

@@ -2,12 +2,11 @@
 //! what has taken the volume's place.
 //!
 //! ```text
-//!                               the volume's
-//!              +-------------------------------------------+
-//!              v                                           |
 //!   Resting --due--> the leader's quorum block --not--> the super block --not--> gone for good
-//!      ^                     |
-//!      +---------------------+  the volume's: has it been written since the last look?
+//!      ^                     | the volume's: has it        | the volume's             ^
+//!      |                     v been written?               |                          |
+//!      +------------- each block of the head <-------------+                          |
+//!                            +--another's--> the same once more --another's-----------+
 //! ```
 //!
 //! # Invariants
@@ -16,7 +15,8 @@
 //!   to write to the mount's device: see [`proven_at`](Looks::proven_at). So whatever stands there
 //!   instead, be it a copy of the volume, is written to no longer than that.
 //! * A look that fails is no reason to wait: what can't be read can't be written either.
-//! * The mount gives up only when two blocks say that the device holds something else.
+//! * The mount gives up only when two readings say that the device holds something else.
+//! * Who only reads leaves the [head](crate::format::head) alone: he may be saving what is left.
 //!
 //! What this module deliberately doesn't know: whether the leader can be reached.
 
@@ -24,6 +24,7 @@ use super::Mount;
 use super::ending::Refusal;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::{Volume, header};
+use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{Incarnation, Slot, parse};
 use crate::format::super_block::is_super_of;
@@ -50,12 +51,27 @@ pub(super) struct Looks<'m> {
     proven_at: Instant,
     /// When the next look begins.
     due: Instant,
-    /// The quorum block is not the volume's: the super block has to say so too.
-    is_doubtful: bool,
+    next: Next,
+    head: Head,
+    /// The mount had a server when it was last judged.
+    was_served: bool,
     /// Ours while nothing is read.
     block: Option<&'m mut Block>,
     /// When the look under way began.
     began: Instant,
+}
+
+/// What is read next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Quorum,
+    /// The quorum block is not the volume's: the super block has to say so too.
+    Super,
+    /// This block of the head, which has been found another's, or not.
+    Head {
+        nth: usize,
+        is_doubtful: bool,
+    },
 }
 
 /// What a look has shown.
@@ -89,7 +105,9 @@ impl<'m> Looks<'m> {
             seen_at: Instant(0),
             proven_at: Instant(0),
             due: Instant(0),
-            is_doubtful: false,
+            next: Next::Quorum,
+            head: Head::default(),
+            was_served: false,
             block: arena.slice(1, |_| Block::ZERO)?.first_mut(),
             began: Instant(0),
         })
@@ -123,36 +141,52 @@ impl<'m> Looks<'m> {
 
     pub(super) fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         self.poll_timeout().filter(|due| *due <= now)?;
-        let blkno = if self.is_doubtful { SUPER_BLKNO } else { self.slot?.blkno(QUORUM_BLKNO) };
-        self.began = now;
+        let blkno = match self.next {
+            Next::Quorum => {
+                self.began = now;
+                self.slot?.blkno(QUORUM_BLKNO)
+            }
+            Next::Super => SUPER_BLKNO,
+            Next::Head { nth, .. } => HEAD_BLKNOS[nth],
+        };
         let block = self.block.take()?;
         Some(BlockRequest { tag: Tag(self.tag), op: BlockOp::Read(blkno, block) })
     }
 
-    fn handle_completion(&mut self, done: Completion<'m>) -> Shown {
+    fn handle_completion(&mut self, done: Completion<'m>, writes: bool) -> Shown {
         let BlockOp::Read(blkno, block) = done.op else { unreachable!("it only reads") };
-        let shown = match done.result {
-            Err(_) => {
+        let head = |nth| match writes && nth < HEAD_BLKNOS.len() {
+            true => Next::Head { nth, is_doubtful: false },
+            false => Next::Quorum,
+        };
+        let fsid = self.volume.fsid;
+        let (shown, next) = match (self.next, done.result) {
+            (Next::Quorum | Next::Super, Err(_)) => {
                 self.proven_at = self.proven_at.max(self.began);
-                Shown::Written
+                (Shown::Written, Next::Quorum)
             }
-            Ok(()) if blkno == SUPER_BLKNO => {
-                self.is_doubtful = false;
-                match is_super_of(block, self.volume.fsid) {
-                    true => Shown::Nothing,
-                    false => Shown::Gone,
+            (Next::Quorum, Ok(())) if header(block).fsid.get() != fsid => {
+                (Shown::Nothing, Next::Super)
+            }
+            (Next::Quorum, Ok(())) => (self.look_at(block), head(0)),
+            (Next::Super, Ok(())) if is_super_of(block, fsid) => (Shown::Nothing, head(0)),
+            (Next::Super, Ok(())) => (Shown::Gone, Next::Quorum),
+            (Next::Head { nth, is_doubtful }, Ok(())) if self.head.shows_taken(blkno, block) => {
+                match is_doubtful {
+                    true => (Shown::Gone, Next::Quorum),
+                    false => (Shown::Nothing, Next::Head { nth, is_doubtful: true }),
                 }
             }
-            Ok(()) => self.look_at(block),
+            (Next::Head { nth, .. }, _) => (Shown::Nothing, head(nth + 1)),
         };
-        self.due = if self.is_doubtful { self.began } else { self.began.plus(self.period) };
+        self.next = next;
+        self.due = if next == Next::Quorum { self.began.plus(self.period) } else { self.began };
         self.block = Some(block);
         shown
     }
 
     /// Looks at the quorum block of the leader's slot.
     fn look_at(&mut self, block: &Block) -> Shown {
-        self.is_doubtful = header(block).fsid.get() != self.volume.fsid;
         let slot = self.slot.expect("a leader is known");
         let seq = match parse(block, &self.volume, QUORUM_BLKNO, slot) {
             Ok(Some(ballot)) if ballot.incarnation == self.leader => ballot.seq,
@@ -171,7 +205,7 @@ impl<'m> Looks<'m> {
 impl<'m> Mount<'m> {
     /// Takes what a look has brought.
     pub(super) fn on_look(&mut self, now: Instant, done: Completion<'m>) {
-        match self.looks.handle_completion(done) {
+        match self.looks.handle_completion(done, !self.config.read_only) {
             _ if self.has_ended() || is_active(Mutant::MountWithoutLook) => {}
             Shown::Nothing => {}
             Shown::Written => self.extend_lease(now),
@@ -192,6 +226,11 @@ impl<'m> Mount<'m> {
     /// Leaves a server that answers, and hasn't been seen to write here for a whole lease: it is
     /// greeted again only when it is.
     pub(super) fn judge_leader(&mut self, now: Instant) {
+        let is_served = self.way.session.is_up();
+        if core::mem::replace(&mut self.looks.was_served, is_served) && !is_served {
+            // Servers look more often, and this one may have ended for what it saw.
+            self.looks.due = self.looks.due.min(now);
+        }
         let lease = self.config.timing.lease;
         let is_unseen = self.looks.proven_at().plus(lease) <= now;
         let is_unseen = is_unseen && !is_active(Mutant::MountWithoutLook);

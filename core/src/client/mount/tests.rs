@@ -225,12 +225,14 @@ impl Rig {
         }
     }
 
-    /// Reads the super block, or a quorum block.
+    /// Reads the head, the super block, or a quorum block.
     fn read(&mut self, at: BlockNo, block: &mut Block) {
         // Where it listens it doesn't say.
         let leads = Ballot { state: State::Elected, ..stopped(TERM, false) };
         let ballot = self.manners.ballot.or((!self.manners.silent).then_some(leads));
-        if at == SUPER_BLKNO {
+        if at < SUPER_BLKNO {
+            *block = Block::ZERO;
+        } else if at == SUPER_BLKNO {
             self.volume.seal(block, at);
         } else if let Some(ballot) = ballot.filter(|it| at == it.slot.blkno(QUORUM_BLKNO)) {
             let seq = if ballot.state == State::Elected { self.now.0 >> 20 } else { ballot.seq };

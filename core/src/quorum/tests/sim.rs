@@ -34,7 +34,7 @@ pub(super) const MS: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1000 * MS;
 /// Rounds after which a pair of the ring comes round again.
 const RING: u64 = 32;
-const REGION_BYTES: usize = (SLOTS + 1) * BLOCK_BYTES;
+const REGION_BYTES: usize = (SLOTS + 4) * BLOCK_BYTES;
 
 /// xorshift64*, seeded through one multiplication.
 pub(super) struct Rng(u64);
@@ -292,6 +292,7 @@ pub(super) struct Sim<'m> {
     pub(super) blocks: Vec<Block>,
     /// The super block.
     volume: Block,
+    head: [Block; 2],
     /// When something else took the volume's place.
     replaced_at: Option<u64>,
     /// Writes of voters that were submitted after that, by some that could have seen it.
@@ -369,6 +370,7 @@ impl<'m> Sim<'m> {
                 seal(&mut block, &VOLUME, Magic::Super, SUPER_BLKNO, 1);
                 block
             },
+            head: [Block::ZERO; 2],
             replaced_at: None,
             strays: 0,
             roots: {
@@ -607,6 +609,12 @@ impl<'m> Sim<'m> {
     pub(super) fn replace_volume(&mut self, by: &Block) {
         self.blocks.fill(by.clone());
         self.volume = by.clone();
+        self.replaced_at = Some(self.now);
+    }
+
+    /// Another writes his label into this block of the head, and nothing else.
+    pub(super) fn label(&mut self, at: usize) {
+        self.head[at] = Block([0x5a; BLOCK_BYTES]);
         self.replaced_at = Some(self.now);
     }
 
@@ -887,6 +895,13 @@ impl<'m> Sim<'m> {
             }
             let voter = self.nodes[node].voter.as_mut().unwrap();
             match voter.poll_request(now) {
+                // How long a look takes, and whether it fails, is drawn for the super block alone.
+                Some(BlockRequest { tag, op: BlockOp::Read(at @ BlockNo(0..2), block) }) => {
+                    block.clone_from(&self.head[at.0 as usize]);
+                    let op = BlockOp::Read(at, block);
+                    voter.handle_completion(now, Completion { tag, op, result: Ok(()) });
+                    self.nodes[node].requests += 1;
+                }
                 Some(request) => self.submit(node, Op::Voter(request)),
                 None => break,
             }

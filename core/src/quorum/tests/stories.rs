@@ -701,7 +701,7 @@ fn an_idle_cluster_costs_what_it_says() {
         let spent = (sim.nodes[node].requests - before) as f64 / 100.0;
         let most = sim.timing.idle_requests_per_second(node == 0);
         std::println!("voter {node}: {spent} requests per second, at most {most}");
-        assert!(most <= 20 && spent <= f64::from(most) * 1.06);
+        assert!(most <= 27 && spent <= f64::from(most) * 1.06);
     }
 }
 
@@ -989,14 +989,14 @@ fn a_deposed_leaders_root_of_the_same_number_hides_no_loss() {
 
 /// Three voters at work, whose device is given to something else. Answers how often one wrote there
 /// that could have known, and whether all have ended.
-fn volume_replaced(seed: u64, by: &Block, mutant: Option<Mutant>) -> (u64, bool) {
+fn volume_replaced(seed: u64, give: impl Fn(&mut Sim<'_>), mutant: Option<Mutant>) -> (u64, bool) {
     activate(mutant);
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, seed);
     (0..3).for_each(|node| assert!(sim.start(node)));
     sim.run_until_led();
     sim.run_until(sim.now + seed * 77 * MS);
-    sim.replace_volume(by);
+    give(&mut sim);
     sim.run_until(sim.now + 10 * SECOND);
     let gone = Role::Refused(Refusal::VolumeGone);
     let ended = (0..3).all(|node| role(&sim, node) == gone);
@@ -1011,7 +1011,11 @@ fn voters_whose_volume_is_gone_write_nothing_into_what_has_replaced_it() {
     seal(&mut other, &volume, Magic::Super, SUPER_BLKNO, 1);
     for by in [Block([0x5a; BLOCK_BYTES]), Block::ZERO, other] {
         for seed in 0..20 {
-            assert_eq!(volume_replaced(seed, &by, None), (0, true), "seed {seed}");
+            assert_eq!(
+                volume_replaced(seed, |sim| sim.replace_volume(&by), None),
+                (0, true),
+                "seed {seed}"
+            );
         }
     }
 }
@@ -1019,5 +1023,16 @@ fn voters_whose_volume_is_gone_write_nothing_into_what_has_replaced_it() {
 #[test]
 fn voters_that_do_not_look_would_write_into_what_replaced_the_volume() {
     let by = Block([0x5a; BLOCK_BYTES]);
-    assert!(volume_replaced(1, &by, Some(Mutant::WriteWithoutLook)).0 > 0);
+    assert!(
+        volume_replaced(1, |sim| sim.replace_volume(&by), Some(Mutant::WriteWithoutLook)).0 > 0
+    );
+}
+
+#[test]
+fn voters_write_nothing_to_a_device_that_another_has_labelled() {
+    for seed in 0..20 {
+        let label = |sim: &mut Sim<'_>| sim.label(seed as usize % 2);
+        assert_eq!(volume_replaced(seed, label, None), (0, true), "seed {seed}");
+        assert!(volume_replaced(seed, label, Some(Mutant::HeadIgnored)).0 > 0, "seed {seed}");
+    }
 }

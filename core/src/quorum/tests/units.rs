@@ -20,8 +20,8 @@ fn the_shipped_constants_hold_and_each_broken_one_has_its_name() {
         assert!(Timing::of_lease(wrong).validate().is_err(), "{wrong}");
     }
     assert!(Timing::NORMAL.failover_ms() <= 2000);
-    assert!(Timing::NORMAL.idle_requests_per_second(true) < 20);
-    assert!(Timing::NORMAL.idle_requests_per_second(false) <= 20);
+    assert!(Timing::NORMAL.idle_requests_per_second(true) <= 27);
+    assert!(Timing::NORMAL.idle_requests_per_second(false) <= 24);
     let good = Timing::NORMAL;
     for (timing, error) in [
         (Timing { renew_ms: 0, ..good }, TimingError::Zero),

@@ -1,12 +1,10 @@
-//! Writing the own block: a look at the super block, one write, its flush, and what follows.
+//! Writing the own block: a look at the device, one write, its flush, and what follows.
 //!
 //! What this module deliberately doesn't know: what the other voters' blocks say.
 
 use super::{Notice, Office, Phase, Refusal, Trouble, Voter};
 use crate::format::Term;
-use crate::format::layout::SUPER_BLKNO;
 use crate::format::quorum::{Ballot, SLOTS, State, seq_after};
-use crate::format::super_block::is_super_of;
 use crate::mutant::{Mutant, is_active};
 use crate::quorum::timing::ms;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
@@ -95,6 +93,9 @@ impl<'m> Voter<'m> {
             self.scan.forget(self.config.slot, now);
             self.phase = Phase::Watching { since: Some(now) };
         }
+        if self.look.has_reads() {
+            return self.poll_look();
+        }
         if let Writing::FlushDue(sent) = self.writing {
             if self.show().is_some_and(|show| (show.state, show.term) == (sent.state, sent.term)) {
                 self.writing = Writing::Flush(sent);
@@ -111,9 +112,9 @@ impl<'m> Voter<'m> {
         let is_fresh = |at: &Instant| now.since(*at) < self.config.timing.lease();
         let has_looked = self.looked.take().is_some_and(|at| is_fresh(&at));
         if !has_looked && !is_active(Mutant::WriteWithoutLook) {
-            let block = self.own.take().expect("the block is ours while nothing is written");
             self.writing = Writing::Look(now);
-            return Some(self.request(LOOK, BlockOp::Read(SUPER_BLKNO, block)));
+            self.look.begin();
+            return self.poll_look();
         }
         let ballot = self.ballot(show);
         let block = self.own.take().expect("the block is ours while nothing is written");
@@ -125,6 +126,10 @@ impl<'m> Voter<'m> {
         self.writing = Writing::Write(Sent { state, term, leaving, at: now });
         let blkno = self.config.slot.blkno(self.config.base);
         Some(self.request(WRITE, BlockOp::Write(blkno, block)))
+    }
+
+    fn poll_look(&mut self) -> Option<BlockRequest<'m>> {
+        self.look.poll_read().map(|(nth, read)| self.request(LOOK + nth, read))
     }
 
     fn request(&self, tag: u64, op: BlockOp<'m>) -> BlockRequest<'m> {
@@ -156,21 +161,22 @@ impl<'m> Voter<'m> {
         }
     }
 
+    pub(super) fn on_look_step(&mut self, now: Instant, nth: u64, done: Completion<'m>) {
+        let Some(is_gone) = self.look.handle_read(nth, done, self.config.volume.fsid) else {
+            return;
+        };
+        let Writing::Look(at) = core::mem::replace(&mut self.writing, Writing::Idle) else {
+            unreachable!("no such request is out")
+        };
+        if is_gone { self.on_volume_gone(now) } else { self.looked = Some(at) }
+    }
+
     pub(super) fn on_write_step(&mut self, now: Instant, done: Completion<'m>) {
-        let mut is_gone = false;
-        match done.op {
-            BlockOp::Write(_, block) => self.own = Some(block),
-            // What can't be read shows nothing else in the volume's place.
-            BlockOp::Read(_, block) => {
-                is_gone = done.result.is_ok() && !is_super_of(block, self.config.volume.fsid);
-                self.own = Some(block);
-            }
-            BlockOp::Flush => {}
+        if let BlockOp::Write(_, block) = done.op {
+            self.own = Some(block);
         }
         let step = core::mem::replace(&mut self.writing, Writing::Idle);
         match (step, done.result) {
-            (Writing::Look(_), _) if is_gone => self.on_volume_gone(now),
-            (Writing::Look(at), _) => self.looked = Some(at),
             (Writing::Write(sent), Ok(())) => self.writing = Writing::FlushDue(sent),
             (Writing::Flush(sent), Ok(())) => {
                 self.writes_failed = 0;
@@ -186,7 +192,9 @@ impl<'m> Voter<'m> {
             (Writing::Write(sent) | Writing::Flush(sent), Err(error)) => {
                 self.on_write_failed(now, sent, error);
             }
-            (Writing::Idle | Writing::FlushDue(_), _) => unreachable!("no such request is out"),
+            (Writing::Idle | Writing::Look(_) | Writing::FlushDue(_), _) => {
+                unreachable!("no such request is out")
+            }
         }
     }
 

@@ -131,6 +131,18 @@ impl ClientStatusRecord {
     pub const CONNECTED: u8 = 1;
     /// In `flags`: its locks are still to be recovered.
     pub const RECOVERING: u8 = 2;
+
+    /// Whether it has a connection.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.flags & ClientStatusRecord::CONNECTED != 0
+    }
+
+    /// Whether it is cut off, or about to be.
+    #[must_use]
+    pub fn is_out(&self) -> bool {
+        [ClientStanding::Evicting as u8, ClientStanding::Evicted as u8].contains(&self.standing)
+    }
 }
 
 /// As the tests' vectors have it.
