@@ -4,6 +4,7 @@
 //! does.
 
 mod ask;
+mod changes;
 mod check;
 mod counters;
 mod device;
@@ -79,6 +80,7 @@ pub(crate) enum Command {
     Locks(locks::Options),
     Metrics(metrics::Options),
     WalkInodes(walk_inodes::Options),
+    Changes(changes::Options),
     InoPath(ino_path::Options),
     #[command(hide = true)]
     Witness(witness::Options),
@@ -88,7 +90,7 @@ pub(crate) enum Command {
 
 impl Command {
     /// What they are called.
-    pub(crate) const NAMES: [&str; 20] = [
+    pub(crate) const NAMES: [&str; 21] = [
         "mkfs",
         "print",
         "probe",
@@ -106,6 +108,7 @@ impl Command {
         "locks",
         "metrics",
         "walk-inodes",
+        "changes",
         "ino-path",
         "completions",
         "man",
@@ -149,6 +152,7 @@ impl Command {
             | Command::Counters(_)
             | Command::Locks(_)
             | Command::WalkInodes(_)
+            | Command::Changes(_)
             | Command::InoPath(_)
             | Command::Witness(_)
             | Command::Completions(_)
@@ -184,6 +188,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Locks(options) => locks::run(&options).map(|()| 0),
         Command::Metrics(options) => metrics::run(&options).map(|()| 0),
         Command::WalkInodes(options) => walk_inodes::run(&options).map(|()| 0),
+        Command::Changes(options) => changes::run(&options).map(|()| 0),
         Command::InoPath(options) => ino_path::run(&options).map(|()| 0),
         Command::Witness(options) => witness::run(&options).map(|()| 0),
         Command::Completions(options) => pages::completions(&options).map(|()| 0),

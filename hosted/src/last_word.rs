@@ -6,6 +6,7 @@
 //!
 //! What this module deliberately doesn't know: what is said.
 
+use crate::text::plain;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
 use std::fs::{self, File};
@@ -35,7 +36,7 @@ impl LastWord {
     ///
     /// If there is no memory.
     pub fn say(&mut self, what: &str) -> io::Result<()> {
-        self.0.write_all(format!("{what}\n").as_bytes())
+        self.0.write_all(format!("{}\n", plain(what)).as_bytes())
     }
 
     /// That of another process. None if it has none, or this user may not hear it.

@@ -24,5 +24,6 @@ pub mod pause;
 pub mod report;
 pub mod service_manager;
 pub mod signals;
+pub mod text;
 pub mod wait;
 pub mod witness;

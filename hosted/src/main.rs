@@ -16,6 +16,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use commands::{Command, Failure, Program, USAGE, report};
 use outrider_hosted::report::{Level, tell_as_told, tell_at};
+use outrider_hosted::text::plain;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
@@ -135,6 +136,7 @@ fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let shown = command.unwrap_or_default();
     let missing = missing.join(" ");
     let gap = if missing.is_empty() { "" } else { " " };
+    let what = plain(what);
     eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
     if shown == "check" { commands::FSCK_USAGE } else { USAGE }
 }

@@ -7,6 +7,7 @@
 //!   log, and the journal, which reads it in front of a line, see sd-daemon(3).
 //! * Who asks for less still hears of what goes wrong.
 
+use crate::text::plain;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Write, stderr};
@@ -88,6 +89,7 @@ pub fn tell_at(level: Level, what: &str) {
     if level as u8 > LEAST.load(Ordering::SeqCst) {
         return;
     }
+    let what = &plain(what);
     let _ = match (LOGS.load(Ordering::SeqCst), is_journal()) {
         (true, _) => log(level, what),
         // It knows who speaks.

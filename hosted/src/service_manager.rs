@@ -4,6 +4,7 @@
 //!
 //! * Whether there is a manager, and whether it listens, makes no difference to the service.
 
+use crate::text::plain;
 use std::env;
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +22,7 @@ pub fn ready() {
 
 /// Tells it how the service stands, in one line for people.
 pub fn stands(how: &str) {
-    notify(&format!("STATUS={how}"));
+    notify(&format!("STATUS={}", plain(how)));
 }
 
 fn notify(what: &str) {

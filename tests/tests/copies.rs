@@ -2,6 +2,7 @@
 //! the same address.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::loop_device::LoopDevice;
 use crate::process::{Process, program};
 use crate::volume::Volume;
 use std::fs::{self, File};
@@ -92,4 +93,28 @@ fn a_server_of_a_copy_is_nothing_to_mounts_of_the_original() {
     used.stop();
     server.stop();
     volume.check();
+}
+
+/// It waits for a server, and the first that comes is its original's.
+#[test]
+fn a_copy_that_is_mounted_before_its_original_is_refused_on_this_host_and_on_another() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let copies = [copy_of(&volume, "here"), copy_of(&volume, "there")];
+    server.stop();
+    let before = copies.each_ref().map(|copy| fs::read(copy).unwrap());
+    let Some(device) = LoopDevice::over(&copies[1]) else { return };
+    let early = [mount(&copies[0], &volume.at("one")), mount(&device.0, &volume.at("two"))];
+    let mut server = volume.serve();
+    for mut refused in early {
+        refused.hear(REFUSED);
+        assert!(!refused.end().success());
+    }
+    assert_eq!(clients(&volume), 0);
+    let (used, dir) = volume.mount("used");
+    write(dir.join("file"), "original");
+    used.stop();
+    server.stop();
+    volume.check();
+    assert!(copies.map(|copy| fs::read(copy).unwrap()) == before, "a copy was written to");
 }

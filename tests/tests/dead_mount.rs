@@ -22,6 +22,10 @@ fn who_waits_in_a_mount_that_dies_is_not_connected_and_the_next_takes_its_place(
         let told = Command::new(program()).arg("counters").arg(&at).output().unwrap().stdout;
         String::from_utf8(told).unwrap().contains("file_locks.awaited 1").then_some(())
     });
+    for (command, says) in [("status", "FILE LOCKS AT"), ("metrics", "file_locks_awaited{")] {
+        let told = Command::new(program()).arg(command).arg(&at).output().unwrap().stdout;
+        assert!(String::from_utf8(told).unwrap().contains(says), "{command}");
+    }
     dying.process.kill();
     let said = waiter.hear("flock");
     assert!(said.contains("not connected") || !is_linux_at_least([6, 9]), "{said}");

@@ -5,6 +5,7 @@ use crate::loop_device::LoopDevice;
 use crate::process::{Process, memory_dir, program, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
+use rustix::process::Signal;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -61,7 +62,8 @@ fn a_server_whose_device_holds_something_else_ends_and_writes_nothing_there() {
 fn a_mount_whose_device_holds_something_else_ends_and_writes_nothing_there() {
     let Some(volume) = Volume::make(SIZE) else { return };
     let _server = volume.serve();
-    let (mut mount, at) = volume.mount("m");
+    // So that nothing is left to write after the sync.
+    let (mut mount, at) = volume.mount_with("m", "nojournal");
     let file = File::create(at.join("file")).unwrap();
     file.sync_all().unwrap();
     let zeros = vec![0; fs::metadata(volume.device()).unwrap().len() as usize];
@@ -74,6 +76,89 @@ fn a_mount_whose_device_holds_something_else_ends_and_writes_nothing_there() {
     let error = file.metadata().unwrap_err();
     assert_eq!(error.raw_os_error(), Some(Errno::IO.raw_os_error()), "{error}");
     assert!(fs::read(volume.device()).unwrap() == zeros, "it was written to");
+}
+
+/// Has a program of another host take the device of a server and a mount, which is `$0` to it.
+fn given_to(command: &str, what: &str) {
+    // XFS takes no less.
+    let Some(volume) = Volume::make("320M") else { return };
+    let Some(device) = LoopDevice::over(&volume.device()) else { return };
+    // They stand still meanwhile: what they write before they can know would disturb that program.
+    let mut server = Command::new(program());
+    server.args(["server", "--no-witness", "--slot", "0"]).arg(volume.device());
+    let mut server = Process::start(&mut server);
+    let (mut mount, at) = volume.mount_with("m", "nowitness");
+    server.signal(Signal::STOP);
+    mount.process.signal(Signal::STOP);
+    // Some look at every mount of their host, and would wait for this one.
+    let elsewhere = format!("umount -acil -t fuse.outrider; {command}");
+    let mut host = Command::new("timeout");
+    host.args(["-sKILL", "100", "unshare", "--mount", "sh", "-c", &elsewhere, device.name()]);
+    let taken = host.output().unwrap();
+    if taken.status.code() == Some(127) {
+        return println!("skipped: needs the program of `{command}`");
+    }
+    assert!(taken.status.success(), "{taken:?}");
+    File::open(&device.0).unwrap().sync_all().unwrap();
+    server.signal(Signal::CONT);
+    mount.process.signal(Signal::CONT);
+    server.hear("doesn't hold the volume any more");
+    assert!(!server.end().success());
+    mount.process.hear("doesn't hold the volume any more");
+    let start = || {
+        let mut bytes = vec![0; 4 << 20];
+        File::open(volume.device()).unwrap().read_exact_at(&mut bytes, 0).unwrap();
+        bytes
+    };
+    let before = start();
+    assert!(
+        Command::new("touch").arg(at.join("file")).output().is_ok_and(|it| !it.status.success())
+    );
+    drop(mount);
+    // As a service is started again.
+    for again in [&["server", "--slot", "0"][..], &["tune", "-L", "mine"]] {
+        let said = String::from_utf8(outrider(again, &volume.device()).stderr).unwrap();
+        assert!(said.contains(&format!("holds {what}")), "{said}");
+    }
+    assert!(outrider(&["probe", "--udev"], &volume.device()).stdout.is_empty());
+    assert!(start() == before, "{what} was written to");
+}
+
+#[test]
+fn a_device_that_another_program_has_taken_is_let_go_and_not_taken_back() {
+    // An array takes a driver to make: this is its magic number, where version 1.2 has it.
+    let md = r"printf '\374\116\053\251' | dd of=$0 bs=4096 seek=1";
+    let luks = "echo key | cryptsetup luksFormat -q --type luks1 --pbkdf-force-iterations 1000 $0";
+    thread::scope(|scope| {
+        for (command, what) in [
+            ("mkfs.ext4 -qF $0", "an ext2, ext3 or ext4 file system"),
+            ("mkfs.xfs -qf $0", "an XFS file system"),
+            ("pvcreate -y --devices $0 $0", "an LVM physical volume"),
+            ("mkswap -f $0", "swap space"),
+            ("echo , | sfdisk -f --no-tell-kernel -X dos $0", "an MBR partition table"),
+            ("echo , | sfdisk -f --no-tell-kernel -X gpt $0", "a GPT partition table"),
+            (luks, "a LUKS volume"),
+            (md, "a RAID member"),
+        ] {
+            scope.spawn(move || given_to(command, what));
+        }
+    });
+}
+
+#[test]
+fn a_volume_that_was_labelled_by_mistake_is_used_again_once_the_label_is_wiped() {
+    let Some(volume) = Volume::make(SIZE) else { return };
+    let run = |program, option| {
+        let output = Command::new(program).arg(option).arg(volume.device()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    run("mkswap", "-f");
+    volume.check();
+    volume.mount_with("saved", "snapshot").0.stop();
+    run("wipefs", "-a");
+    let mut server = volume.serve();
+    volume.mount("m").0.stop();
+    server.stop();
 }
 
 /// A volume in a file, and a block device over it.
@@ -110,4 +195,28 @@ fn a_volume_is_made_over_one_whose_server_has_died() {
     serve(&file).kill();
     let made = outrider(&["mkfs", "-f"], &device.0);
     assert!(made.status.success(), "{made:?}");
+}
+
+#[test]
+fn no_volume_is_made_over_a_mount_that_is_its_own_server() {
+    let Some(volume) = Volume::make(SIZE) else { return };
+    let Some(device) = LoopDevice::over(&volume.device()) else { return };
+    let (mount, _) = volume.mount_with("m", "quorum_slot_nr=0");
+    assert!(!outrider(&["mkfs", "-f"], &device.0).status.success());
+    mount.stop();
+    volume.check();
+}
+
+/// Another host can't tell it from one that has died with its server.
+#[test]
+fn a_mount_without_a_server_keeps_mkfs_away_on_its_host_and_yields_to_that_of_another() {
+    let Some(volume) = Volume::make(SIZE) else { return };
+    let Some(device) = LoopDevice::over(&volume.device()) else { return };
+    let mut server = volume.serve();
+    let (mut mount, _) = volume.mount("m");
+    server.kill();
+    assert!(!outrider(&["mkfs", "-f"], &volume.device()).status.success());
+    assert!(outrider(&["mkfs", "-f"], &device.0).status.success());
+    mount.process.hear("doesn't hold the volume any more");
+    assert!(outrider(&["check"], &device.0).status.success());
 }

@@ -11,6 +11,7 @@ mod process;
 mod volume;
 
 mod acls;
+mod changes;
 mod check_live;
 mod cluster;
 mod conclusions;
@@ -32,6 +33,7 @@ mod mount_front_end;
 mod mount_process;
 mod named_volume;
 mod no_server;
+mod odd_names;
 mod outrider_program;
 mod outrider_server;
 mod preallocation;

@@ -10,7 +10,9 @@ mod serving;
 use crate::gate::{Timetable, give_way, side_by_side};
 use crate::guest::{FILE, Guest, Machine, Scratch, Setup};
 use crate::image;
-use crate::tools::{FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root};
+use crate::tools::{
+    DEVICE_TAKERS, FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root,
+};
 use std::env;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
@@ -98,6 +100,10 @@ pub(crate) fn run_beside(
             beside();
         }),
         Box::new(|| {
+            // A test that lacks one says so itself.
+            for tool in DEVICE_TAKERS.iter().filter(|_| !programs.is_empty()) {
+                tools.have(tool);
+            }
             run_programs(true);
             add(run_cluster_test(tools, filter, times, TORTURE_HOSTED));
         }),

@@ -142,6 +142,15 @@ pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fus
 /// What reads a mount's counters, which are an extended attribute.
 pub(crate) const GETFATTR: Tool = Tool { program: "getfattr", package: "attr" };
 
+/// Programs that tests give a volume's device to.
+pub(crate) const DEVICE_TAKERS: [Tool; 5] = [
+    Tool { program: "mkfs.ext4", package: "e2fsprogs" },
+    Tool { program: "mkfs.xfs", package: "xfsprogs" },
+    Tool { program: "pvcreate", package: "lvm2" },
+    Tool { program: "cryptsetup", package: "cryptsetup-bin" },
+    Tool { program: "sfdisk", package: "fdisk" },
+];
+
 /// How missing tools are dealt with.
 pub(crate) struct Tools {
     /// Install them, where that is possible without asking.

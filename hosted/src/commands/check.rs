@@ -22,6 +22,7 @@ use super::{FSCK_USAGE, Failure, findings, report};
 use clap::Args;
 use outrider_core::check::{ATTEMPTS, Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::disk::Access;
+use outrider_hosted::text::plain;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 
@@ -197,7 +198,7 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
         return report::show(&value, true);
     }
     let mut text: String = found.iter().map(findings::line).collect();
-    let (name, counts) = (options.device.display(), check.counts());
+    let (name, counts) = (plain(options.device.display()), check.counts());
     if total > found.len() as u64 {
         text += &format!("{} more findings are not shown\n", total - found.len() as u64);
     }

@@ -10,6 +10,7 @@
 
 use super::{Failure, signature};
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::format::head::{HEAD_BLKNOS, label};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
@@ -20,14 +21,17 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock
 use outrider_hosted::clock::BootClock;
 use outrider_hosted::disk::{Access, FileDevice, open_file};
 use outrider_hosted::memory::region;
+use outrider_hosted::text::plain;
 use outrider_hosted::wait::{Bell, wait};
 use rustix::fs::ioctl_blksszget;
 use rustix::process::geteuid;
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// A device or file that is read.
 pub(crate) struct Image {
@@ -35,6 +39,7 @@ pub(crate) struct Image {
     blocks: u64,
     path: PathBuf,
     name: String,
+    slowest_read: Cell<Duration>,
 }
 
 /// An error that the system gave for a path.
@@ -59,7 +64,7 @@ impl Image {
             let hint = if kind.is_dir() { "; name the device that holds the volume" } else { "" };
             return Err(Failure::new(format!("{name} is neither a block device nor a file{hint}")));
         }
-        let name = path.display().to_string();
+        let name = plain(path.display());
         if kind.is_block_device() {
             let bytes = ioctl_blksszget(&file);
             let bytes = bytes.map_err(|error| system(path, "look at", &error.into()))?;
@@ -72,7 +77,7 @@ impl Image {
         }
         let bytes = file.seek(SeekFrom::End(0)).map_err(|error| system(path, "read", &error))?;
         let blocks = bytes / BLOCK_BYTES as u64;
-        Ok(Image { file, blocks, path: path.to_owned(), name })
+        Ok(Image { file, blocks, path: path.to_owned(), name, slowest_read: Cell::default() })
     }
 
     /// Size in whole blocks.
@@ -92,11 +97,33 @@ impl Image {
             return Err(Failure::new(format!("{} ends before block {blkno}", self.name)));
         }
         let at = blkno.0 * BLOCK_BYTES as u64;
+        let began = BootClock.now();
         let read = self.file.read_exact_at(&mut block.0, at);
+        self.slowest_read.set(self.slowest_read().max(BootClock.now().since(began)));
         read.map_err(|error| {
             Failure::new(format!("cannot read block {blkno} of {}: {error}", self.name))
         })?;
         Ok(block)
+    }
+
+    /// How long the device has taken for a block, at the longest.
+    pub(crate) fn slowest_read(&self) -> Duration {
+        self.slowest_read.get()
+    }
+
+    /// What has put its label on the device, and left the volume's super block alone.
+    pub(crate) fn given_to(&self) -> Option<&'static str> {
+        HEAD_BLKNOS.into_iter().find_map(|blkno| label(blkno, &self.read(blkno).ok()?.0))
+    }
+
+    /// The volume on the device, unless that has been given to something else.
+    pub(crate) fn volume_to_use(&self) -> Result<Super, Failure> {
+        let (volume, name) = (self.volume()?, &self.name);
+        let Some(what) = self.given_to() else { return Ok(volume) };
+        Err(Failure::new(format!(
+            "{name} holds {what} now, over the rest of a volume; if that is a mistake, outrider \
+             check says what is left, and wipefs -a takes the label away"
+        )))
     }
 
     /// What the super block says, or why it can't be gone by.

@@ -8,6 +8,7 @@ use super::{Failure, report, size};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::memory::Passing;
+use outrider_hosted::text::plain;
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -50,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let line = format!(
         "{}: {} of {} used, {} free\n",
-        target.device.display(),
+        plain(target.device.display()),
         size::show(used),
         size::show(all),
         size::show(all.saturating_sub(used)),

@@ -6,8 +6,10 @@ use clap::Args;
 use outrider_core::client::op::query::{Link, Path};
 use outrider_core::format::Ino;
 use outrider_hosted::mount::path_xattr;
+use outrider_hosted::text::plain;
 use rustix::io::Errno;
 use serde_json::json;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 /// Times that a path is looked for anew, because a directory on the way to it has gone meanwhile.
@@ -27,15 +29,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (at, ino) = (mount_of(&options.path)?, options.ino);
-    let mut paths = Vec::new();
-    let mut from = Some(Link::FIRST);
-    while let Some(link) = from
-        && let Some(bytes) = path_from(&at, Ino(ino), link)?
-    {
-        let path = Path::parse(&bytes).ok_or_else(|| senseless(&at))?;
-        paths.push(path.bytes.to_vec());
-        from = path.link.next();
-    }
+    let paths = paths(&at, Ino(ino))?;
     if paths.is_empty() {
         let at = at.display();
         return Err(Failure::new(format!("no name in {at} leads to inode {ino}; it may be gone")));
@@ -45,10 +39,28 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         return report::show(&json!({ "ino": ino, "paths": shown }), true);
     }
     for mut path in paths {
+        // A program needs the name as it is.
+        if std::io::stdout().is_terminal() {
+            path = plain(String::from_utf8_lossy(&path)).into_bytes();
+        }
         path.push(b'\n');
-        report::put(&path)?;
+        report::put_verbatim(&path)?;
     }
     Ok(())
+}
+
+/// All paths of an inode in the mount at this place.
+pub(super) fn paths(at: &std::path::Path, ino: Ino) -> Result<Vec<Vec<u8>>, Failure> {
+    let mut paths = Vec::new();
+    let mut from = Some(Link::FIRST);
+    while let Some(link) = from
+        && let Some(bytes) = path_from(at, ino, link)?
+    {
+        let path = Path::parse(&bytes).ok_or_else(|| senseless(at))?;
+        paths.push(path.bytes.to_vec());
+        from = path.link.next();
+    }
+    Ok(paths)
 }
 
 /// The first path from this link on, if there is one.

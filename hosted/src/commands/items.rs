@@ -12,6 +12,7 @@ use outrider_core::format::Block;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
 use outrider_core::format::run::{Items, RunBlock, Value as Stored};
+use outrider_hosted::text::plain;
 use serde_json::{Map, Value, json};
 
 /// A run being read, item by item.
@@ -90,7 +91,7 @@ pub(super) fn print(volume: &Volume, from: Key, to: Key, json: bool) -> Result<(
                 let value = show(&key.into(), &stored);
                 let text = match json {
                     true => format!("{separator}\n    {value}"),
-                    false => format!("{}\n", line(&value)),
+                    false => format!("{}\n", plain(line(&value))),
                 };
                 separator = ",";
                 report::put(text.as_bytes())?;
@@ -207,6 +208,9 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "next_xattr_id": inode.next_xattr_id,
                 "truncating": inode.truncating,
                 "preallocated": inode.preallocated,
+                "unwritten_blocks": inode.unwritten_blocks,
+                "immutable": inode.protection.immutable,
+                "append_only": inode.protection.append_only,
                 "atime": time(inode.atime),
                 "mtime": time(inode.mtime),
                 "ctime": time(inode.ctime),

@@ -19,7 +19,7 @@ use super::{Failure, report};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord};
+use outrider_core::format::wire::message::ClientStatusRecord;
 use outrider_hosted::mount::metrics_address;
 use page::Page;
 use std::io;
@@ -91,6 +91,11 @@ fn metrics(device: &Path, mount: Option<&Told>) -> Result<Vec<u8>, Failure> {
     let answer = proven.and_then(|leader| Answer::ask(&found, &leader).ok());
     let up = f64::from(u8::from(answer.is_some()));
     page.gauge("outrider_up", "Whether a leader answers", &[(&[], up)]);
+    page.gauge(
+        "outrider_device_read_seconds",
+        "The longest that the device took for one of the blocks read for this page",
+        &[(&[], image.slowest_read().as_secs_f64())],
+    );
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);
     }
@@ -140,9 +145,9 @@ fn volume(page: &mut Page, found: &Super, answer: &Answer) {
         "outrider_mounts",
         "Mounts with a record, by how they stand",
         &[
-            (&[("state", "connected")], count(is_connected)),
-            (&[("state", "silent")], count(|client| !is_connected(client) && !is_out(client))),
-            (&[("state", "cut_off")], count(is_out)),
+            (&[("state", "connected")], count(|client| client.is_connected() && !client.is_out())),
+            (&[("state", "silent")], count(|client| !client.is_connected() && !client.is_out())),
+            (&[("state", "cut_off")], count(ClientStatusRecord::is_out)),
         ],
     );
     page.gauge("outrider_locks", "Locks held by mounts", &[(&[], f64::from(status.locks))]);
@@ -157,13 +162,4 @@ fn volume(page: &mut Page, found: &Super, answer: &Answer) {
         "For how long the first of them has waited",
         &[(&[], Duration::from_millis(longest.into()).as_secs_f64())],
     );
-}
-
-fn is_connected(client: &ClientStatusRecord) -> bool {
-    client.flags & ClientStatusRecord::CONNECTED != 0 && !is_out(client)
-}
-
-fn is_out(client: &ClientStatusRecord) -> bool {
-    let out = [ClientStanding::Evicting as u8, ClientStanding::Evicted as u8];
-    out.contains(&client.standing)
 }

@@ -22,6 +22,7 @@ use outrider_core::mkfs::{Mkfs, Recipe};
 use outrider_hal::{BLOCK_BYTES, Endpoint, Entropy};
 use outrider_hosted::clock::SystemEntropy;
 use outrider_hosted::disk::Access;
+use outrider_hosted::text::plain;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -322,7 +323,7 @@ fn make(options: &Options, identity: Identity) -> Result<(), Failure> {
     drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
         outcome = mkfs.poll_outcome().or(outcome);
     })?;
-    let name = path.display();
+    let name = plain(path.display());
     match outcome {
         Some(Ok(())) => {
             let bytes = size::show(blocks * BLOCK_BYTES as u64);

@@ -165,7 +165,8 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if parsed.remount {
         return if options.fake { Ok(0) } else { remount(&options.dir, &parsed).map(|()| 0) };
     }
-    let volume = Image::open(&options.device)?.volume()?;
+    let open = if parsed.snapshot { Image::volume } else { Image::volume_to_use };
+    let volume = open(&Image::open(&options.device)?)?;
     // A service is started again by nobody who could unmount first.
     if options.foreground && !options.fake && fuse::clear_away(&options.dir, &source(options)) {
         warn(&format!("the mount at {} had died; this one takes its place", options.dir.display()));

@@ -41,7 +41,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(device) = &options.device else { return report::put(rule()?.as_bytes()) };
     let image = Image::open(device)?;
     if options.udev {
-        return report::put(properties(&image.verify()?).as_bytes());
+        // Whoever has the device now is to be found by it.
+        let found =
+            if image.given_to().is_some() { Err(SuperError::NoVolume) } else { image.verify()? };
+        return report::put_verbatim(properties(&found).as_bytes());
     }
     let volume = image.volume()?;
     let label = match volume.label() {

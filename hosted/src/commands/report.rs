@@ -3,15 +3,29 @@
 //! # Invariants
 //!
 //! * Both are made from the same value, so neither says what the other doesn't.
+//! * What is put out is text, whatever names are in it.
 //! * A reader that goes away early ends the program quietly.
 
 use super::Failure;
+use outrider_hosted::text::{plain, plain_lines};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::Value;
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
 
-/// Writes to standard output.
-pub(crate) fn put(bytes: &[u8]) -> Result<(), Failure> {
+/// Writes lines to standard output.
+pub(crate) fn put(lines: &[u8]) -> Result<(), Failure> {
+    put_verbatim(plain_lines(&String::from_utf8_lossy(lines)).as_bytes())
+}
+
+/// Waits for so long, and says whether somebody still reads standard output.
+pub(crate) fn is_read_after(pause: &Timespec) -> bool {
+    let out = std::io::stdout();
+    !matches!(poll(&mut [PollFd::new(&out, PollFlags::empty())], Some(pause)), Ok(1..))
+}
+
+/// Writes to standard output what a program is to read, or a terminal to obey.
+pub(crate) fn put_verbatim(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -35,7 +49,7 @@ pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
 /// A value in a line, without braces where there is no need for them.
 fn inline(value: &Value) -> String {
     match value {
-        Value::String(string) => string.clone(),
+        Value::String(string) => plain(string),
         Value::Null => "-".to_owned(),
         Value::Object(fields) => {
             let show = |(name, value): (&String, &Value)| format!("{name} {}", inline(value));

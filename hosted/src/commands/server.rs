@@ -48,6 +48,7 @@ use outrider_hosted::pause::watch_or_tell;
 use outrider_hosted::report::{Level, tell, tell_at, to_system_log, warn};
 use outrider_hosted::service_manager;
 use outrider_hosted::signals::{Request, Signals};
+use outrider_hosted::text::plain;
 use outrider_hosted::wait::Bell;
 use outrider_hosted::witness::{Report, Witness, grace};
 use std::collections::BTreeSet;
@@ -163,7 +164,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 /// Says it to the mount it is attached to. If that is gone, nobody needs to hear it.
 fn say(what: &str) {
     let mut stdout = io::stdout().lock();
-    let _ = writeln!(stdout, "{what}").and_then(|()| stdout.flush());
+    let _ = writeln!(stdout, "{}", plain(what)).and_then(|()| stdout.flush());
 }
 
 /// Takes the slot on this host.
@@ -181,7 +182,7 @@ fn take_slot(options: &Options, volume: &Super) -> io::Result<Option<SlotLock>> 
 fn serve(options: &Options) -> Result<(), Failure> {
     let (path, slot) = (&options.device, options.slot);
     let failed = |error| system(path, "serve", &error);
-    let volume = Image::open(path)?.volume()?;
+    let volume = Image::open(path)?.volume_to_use()?;
     let endpoint = endpoint(options, &volume)?;
     if let Some(program) = options.fence.as_deref().filter(|program| !is_program(program)) {
         let what =

@@ -7,7 +7,7 @@
 //! What this module deliberately doesn't know: any format beyond its magic number. The places are
 //! those of the formats' own documents, and of blkid.
 
-use outrider_core::format::marker;
+use outrider_core::format::{BLOCK_BYTES, head, marker};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -28,29 +28,14 @@ const UNKNOWN: &str = "data (its first MiB is not zero)";
 /// What is left if a volume's [`marker`] stands there alone.
 const REST: &str = "the rest of an Outrider volume";
 
+/// Those beside the labels of the [`head`].
 const MAGICS: &[Magic] = &[
     magic(OURS, 0x10020, b"Outrider volume\n"),
-    magic("an ext2, ext3 or ext4 file system", 0x438, &[0x53, 0xef]),
-    magic("an XFS file system", 0, b"XFSB"),
     magic("a btrfs file system", 0x10040, b"_BHRfS_M"),
-    magic("an F2FS file system", 0x400, &[0x10, 0x20, 0xf5, 0xf2]),
     magic("a GFS2 file system", 0x10000, &[0x01, 0x16, 0x19, 0x70]),
-    magic("an OCFS2 file system", 0x1000, b"OCFSV2"),
     magic("an OCFS2 file system", 0x2000, b"OCFSV2"),
-    magic("a bcachefs or bcache device", 0x1018, &[0xc6, 0x85, 0x73, 0xf6]),
-    magic("swap space", 4096 - 10, b"SWAPSPACE2"),
-    magic("swap space", 4096 - 10, b"SWAP-SPACE"),
-    magic("an LVM physical volume", 0, b"LABELONE"),
     magic("an LVM physical volume", 512, b"LABELONE"),
-    magic("an LVM physical volume", 1024, b"LABELONE"),
-    magic("an LVM physical volume", 1536, b"LABELONE"),
-    magic("a LUKS volume", 0, b"LUKS\xba\xbe"),
-    magic("a RAID member", 0x1000, &[0xfc, 0x4e, 0x2b, 0xa9]),
-    magic("a RAID member", 0, &[0xfc, 0x4e, 0x2b, 0xa9]),
-    magic("an NTFS file system", 3, b"NTFS    "),
     magic("an ISO 9660 file system", 0x8001, b"CD001"),
-    magic("a GPT partition table", 512, b"EFI PART"),
-    magic("a GPT partition table", 4096, b"EFI PART"),
     magic(REST, marker::ENTRY, &marker::WHOLE_DEVICE),
     magic("an MBR partition table or boot sector", 510, &[0x55, 0xaa]),
 ];
@@ -75,7 +60,9 @@ fn named(magics: &[Magic], bytes: &[u8]) -> Option<&'static str> {
 pub(crate) fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     let mut start = vec![0; START_BYTES.min(size) as usize];
     file.read_exact_at(&mut start, 0)?;
-    if let Some(name) = named(MAGICS, &start) {
+    let mut blocks = head::HEAD_BLKNOS.into_iter().zip(start.chunks(BLOCK_BYTES));
+    let label = blocks.find_map(|(blkno, block)| head::label(blkno, block));
+    if let Some(name) = label.or_else(|| named(MAGICS, &start)) {
         return Ok(Some(name));
     }
     if start.iter().any(|byte| *byte != 0) {

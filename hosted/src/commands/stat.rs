@@ -7,6 +7,7 @@ use clap::Args;
 use outrider_core::client::op::query::StatRecord;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::mount::{STAT_XATTR, STATFS_XATTR};
+use outrider_hosted::text::plain;
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -66,7 +67,7 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
                 all.push(Value::Object(value));
             }
             None => {
-                let _ = writeln!(shown, "{:<17}{name}", "path");
+                let _ = writeln!(shown, "{:<17}{}", "path", plain(name));
                 for (name, number) in fields {
                     let _ = writeln!(shown, "{name:<17}{number}");
                 }

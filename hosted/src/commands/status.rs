@@ -26,10 +26,10 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use outrider_hosted::host::{self, show_id};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use verdict::{Picture, judge, unserved};
 use voters::Standing;
 use words::{Names, plain};
@@ -70,9 +70,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     loop {
         let status = look(options, before)?;
         // Ends with whoever reads it.
-        if let Ok(1..) =
-            poll(&mut [PollFd::new(&std::io::stdout(), PollFlags::empty())], Some(&WATCH))
-        {
+        if !report::is_read_after(&WATCH) {
             return Ok(status);
         }
     }
@@ -83,9 +81,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
     let image = Image::open(&target.device)?;
-    let began = Instant::now();
     let found = image.volume()?;
-    let slowest_read = began.elapsed();
     let leader = ask::leader(&image, &found)?;
     let answer = match &leader {
         Some(leader) => {
@@ -103,6 +99,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         })
     };
     let why = match (&answer, &leader) {
+        (Err(_), _) if let Err(given) = image.volume_to_use() => given.what,
         (Err(why), Some(leader)) if !has_ended(leader) => {
             format!("the server at {} doesn't answer: {why}", leader.endpoint)
         }
@@ -114,7 +111,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
         mounts_here: &here::ask(&target.device),
-        slowest_read,
+        slowest_read: image.slowest_read(),
         names: Names {
             here: host.into_iter().chain(host::earlier_name(&found)).collect(),
             cards: answer.as_ref().map_or(Vec::new(), |answer| answer.cards.clone()),
@@ -135,7 +132,8 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
                 show::page(&found, mounted, leader.as_ref(), &picture, &verdict, &journals)
             }
         };
-        report::put(format!("{before}{text}").as_bytes())?;
+        report::put_verbatim(before.as_bytes())?;
+        report::put(text.as_bytes())?;
         return Ok(if options.brief { verdict.state.severity() } else { status });
     }
     let lifetime = IoLifetime::of(&target.device, &found);
@@ -177,18 +175,17 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
         Some(ClientStanding::Evicting) => "evicting",
         Some(ClientStanding::Evicted) | None => "evicted",
     };
-    let is_out = matches!(standing, "evicting" | "evicted");
     let awaited = "farewell, reboot of its host, fence, or outrider fenced";
     json!({
         "client": record.client.get(),
         "standing": standing,
-        "connected": record.flags & ClientStatusRecord::CONNECTED != 0,
+        "connected": record.is_connected(),
         "recovering": record.flags & ClientStatusRecord::RECOVERING != 0,
         "evicted_in_ms": (record.awaited_ms.get() > 0).then_some(record.awaited_ms.get()),
         "blocks_quarantined": record.blocks_quarantined.get(),
         "locked_ms": record.locked_ms.get(),
         "fences_failed": record.fences_failed.get(),
-        "proof_awaited": is_out.then_some(awaited),
+        "proof_awaited": record.is_out().then_some(awaited),
         "host": show_id(record.host_id),
         "boot": show_id(record.boot_id),
         "host_name": card.map(|card| plain(card.host())),

@@ -27,6 +27,7 @@ use outrider_hal::Entropy;
 use outrider_hosted::clock::SystemEntropy;
 use outrider_hosted::disk::Access;
 use outrider_hosted::host::{FileLock, SlotLock, lock_in_file, machine, show_id};
+use outrider_hosted::text::plain;
 use std::path::{Path, PathBuf};
 
 /// Change a volume's servers, label, times or features, while nobody uses it.
@@ -84,7 +85,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
     let image = Image::open(path)?;
-    let found = image.volume()?;
+    let found = image.volume_to_use()?;
     let name = path.display();
     if !found.is_writable() {
         return Err(Failure::new(format!(
@@ -240,7 +241,7 @@ fn carry_out(
     })?;
     let mut outcome = None;
     drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;
-    let name = path.display();
+    let name = plain(path.display());
     match outcome.or(tune.poll_outcome()) {
         Some(Ok(())) => {
             let generation = tune.volume().generation();

@@ -60,7 +60,7 @@ fn parse_first(text: &str) -> Result<Position, String> {
     parse_position(text, 0)
 }
 
-fn parse_last(text: &str) -> Result<Position, String> {
+pub(super) fn parse_last(text: &str) -> Result<Position, String> {
     parse_position(text, u64::MAX)
 }
 

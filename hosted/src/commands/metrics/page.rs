@@ -5,6 +5,7 @@
 use crate::commands::mkfs::show_uuid;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::mount::range_end;
+use outrider_hosted::text::plain;
 use prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
 };
@@ -24,7 +25,7 @@ pub(super) struct Page {
 impl Page {
     pub(super) fn new(volume: &Super) -> Page {
         let uuid = show_uuid(&volume.fields().uuid);
-        let label = volume.label().to_owned();
+        let label = plain(volume.label());
         Page { volume: [("label", label), ("uuid", uuid)], families: Vec::new() }
     }
 

@@ -26,8 +26,9 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// How a mount answers on its own host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Answers {
-    /// It does, or this user may not ask.
-    Well,
+    /// It does, or this user may not ask. Its programs hold so many file locks, and wait for so
+    /// many.
+    Well { held: u64, awaited: u64 },
     /// The servers have given it up, or it has given up itself: it has nothing but errors.
     Errors,
     /// Its process is gone.
@@ -84,6 +85,12 @@ fn look(at: &Path) -> Answers {
         {
             Answers::Errors
         }
-        Ok(_) | Err(_) => Answers::Well,
+        told => {
+            let told = String::from_utf8(told.unwrap_or_default()).unwrap_or_default();
+            let count = |name| told.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+            let [held, awaited] =
+                ["file_locks.held ", "file_locks.awaited "].map(|name| count(name).unwrap_or(0));
+            Answers::Well { held, awaited }
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use super::super::journals::Journal;
 use super::super::size;
+use super::here::{Answers, Here};
 use super::leader::Answer;
 use super::verdict::{Picture, State, Verdict};
 use super::voters::Standing;
@@ -12,7 +13,7 @@ use super::words::{Names, plain, span};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
+use outrider_core::format::wire::message::{ClientStanding, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -40,6 +41,7 @@ fn heading<const CELLS: usize>(cells: [&str; CELLS]) -> Vec<String> {
 pub(super) fn headline(verdict: &Verdict) -> String {
     let mut text = String::new();
     for (at, reason) in verdict.reasons.iter().enumerate() {
+        let reason = plain(reason.as_bytes());
         let _ = match at {
             0 => writeln!(text, "{}: {reason}", verdict.state.name()),
             _ => writeln!(text, "also: {reason}"),
@@ -63,7 +65,8 @@ pub(super) fn page(
         label => format!(", LABEL={label}"),
     };
     let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
-    let _ = writeln!(text, "\n{}{label}{mounted}\n", picture.device);
+    let title = format!("{}{label}{mounted}", picture.device);
+    let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
 
     let answer = picture.leader.ok();
     let mut rows = vec![heading(["SERVER", "ADDRESS", "STATE"])];
@@ -88,6 +91,7 @@ pub(super) fn page(
         waits(&mut text, answer);
     }
     self::journals(&mut text, journals, picture);
+    file_locks(&mut text, picture.mounts_here);
     if verdict.state == State::Down && answer.is_none() {
         text.push_str("\nWho has mounted it is known to the server that leads.\n");
     }
@@ -101,7 +105,7 @@ fn mounts(text: &mut String, answer: &Answer, names: &Names) {
     let mut rows = vec![heading(["MOUNT", "HOST", "AT", "STATE"])];
     for client in &answer.clients {
         let left = span(Duration::from_millis(client.awaited_ms.get().into()));
-        let is_up = client.flags & ClientStatusRecord::CONNECTED != 0;
+        let is_up = client.is_connected();
         let state = match ClientStanding::parse(client.standing) {
             Some(ClientStanding::Greeting) => "comes".to_owned(),
             Some(ClientStanding::Mounted) if is_up => "works".to_owned(),
@@ -135,6 +139,23 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
     }
     text.push('\n');
     table(text, &rows);
+}
+
+/// What programs lock by flock and fcntl, at the mounts of this host where they do.
+fn file_locks(text: &mut String, mounts: &[Here]) {
+    let mut rows = vec![heading(["FILE LOCKS AT", "HELD", "AWAITED"])];
+    for Here { at, answers } in mounts {
+        if let Answers::Well { held, awaited } = answers
+            && held + awaited > 0
+        {
+            let at = plain(at.as_os_str().as_encoded_bytes());
+            rows.push(vec![at, held.to_string(), awaited.to_string()]);
+        }
+    }
+    if rows.len() > 1 {
+        text.push('\n');
+        table(text, &rows);
+    }
 }
 
 fn waits(text: &mut String, answer: &Answer) {

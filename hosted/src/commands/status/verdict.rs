@@ -176,10 +176,6 @@ fn used(answer: &Answer) -> u64 {
     u64::try_from(u128::from(all.saturating_sub(free)) * 100 / u128::from(all)).unwrap_or(100)
 }
 
-fn is_connected(client: &ClientStatusRecord) -> bool {
-    client.flags & ClientStatusRecord::CONNECTED != 0
-}
-
 fn millis(ms: u32) -> Duration {
     Duration::from_millis(ms.into())
 }
@@ -206,7 +202,7 @@ fn broken(picture: &Picture<'_>) -> Vec<String> {
     let say = |mount: &Here| {
         let at = mount.at.display();
         Some(match &mount.answers {
-            Answers::Well => return None,
+            Answers::Well { .. } => return None,
             Answers::Dead => format!(
                 "the mount at {at} has died: take it away with `umount -l {at}`, and mount it again"
             ),
@@ -253,7 +249,7 @@ fn waits(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
             _ if ghost => "it was cut off, and what it could write to stays locked until it is \
                            known to be gone"
                 .to_owned(),
-            Some(client) if is_connected(client) => {
+            Some(client) if client.is_connected() => {
                 "see what its host is busy with, or unmount it there".to_owned()
             }
             Some(client) => {
@@ -274,7 +270,7 @@ fn waits(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
 fn silent(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
     let is_silent = |client: &&ClientStatusRecord| {
         client.standing == ClientStanding::Mounted as u8
-            && !is_connected(client)
+            && !client.is_connected()
             && client.flags & ClientStatusRecord::RECOVERING == 0
     };
     let say = |client: &ClientStatusRecord| {
@@ -287,11 +283,8 @@ fn silent(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
 
 /// Mounts that were cut off, and may still write.
 fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
-    let is_awaited = |client: &&ClientStatusRecord| {
-        let standing = client.standing;
-        let is_out = [ClientStanding::Evicting as u8, ClientStanding::Evicted as u8];
-        is_out.contains(&standing) && client.blocks_quarantined.get() > 0
-    };
+    let is_awaited =
+        |client: &&ClientStatusRecord| client.is_out() && client.blocks_quarantined.get() > 0;
     let say = |client: &ClientStatusRecord| {
         let name = picture.names.mount(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);

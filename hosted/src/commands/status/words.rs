@@ -39,8 +39,7 @@ impl Names {
 
 /// What others call something, as text that does nothing to a terminal.
 pub(super) fn plain(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
+    outrider_hosted::text::plain(String::from_utf8_lossy(bytes))
 }
 
 /// A time as people say it.

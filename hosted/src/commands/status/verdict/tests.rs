@@ -210,10 +210,10 @@ fn mounts_are_called_by_what_they_say_and_clocks_compared() {
         ..Card::new(b"web1\x1b[2J", b"/data", clock_ms)
     };
     answer.cards = vec![card(4, NOON + 4000), card(5, NOON - 7_200_000)];
-    let words = ["web1\u{fffd}[2J is 2 h 0 min behind this host's", "NTP"];
+    let words = ["web1\\u001b[2J is 2 h 0 min behind this host's", "NTP"];
     assert_says(&of(&answer), State::Degraded, &words);
     answer.waits.push(wait(5, 4, 9));
-    assert_says(&of(&answer), State::Degraded, &["mount 4 on web1\u{fffd}[2J:/data holds up"]);
+    assert_says(&of(&answer), State::Degraded, &["mount 4 on web1\\u001b[2J:/data holds up"]);
 }
 
 #[test]
