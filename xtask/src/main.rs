@@ -92,7 +92,8 @@ enum Chore {
         /// Which benchmarks: `block-open`, `create`, `boot`, all of these if none is named; or
         /// `crowd`; or `engine` with its options, `--inodes N`, `--alone`, `--dir DIR`,
         /// `--seed SEED`, `--reads` or `--creates`; or `failover` with `--kills N` and `--qemu`;
-        /// or `idle` with `--seconds N`; or `server`; or `mount`, whose `--help` has its options.
+        /// or `idle` with `--seconds N`; or `server`; or `locks`; or `mount`, whose `--help` has
+        /// its options.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -141,6 +142,7 @@ fn bench(tools: &tools::Tools, names: &[String]) -> Result<(), Failure> {
     const ENGINE: &str = "engine";
     const FAILOVER: &str = "failover";
     const IDLE: &str = "idle";
+    const LOCKS: &str = "locks";
     const MOUNT: &str = "mount";
     const SERVER: &str = "server";
     // Options follow these, and nothing else.
@@ -150,6 +152,7 @@ fn bench(tools: &tools::Tools, names: &[String]) -> Result<(), Failure> {
         Some((IDLE, options)) => return cluster::idle::run(tools, options),
         Some((MOUNT, options)) => return cluster::yardstick::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),
+        Some((LOCKS, [])) => return lock_cost(tools),
         Some(_) | None => {}
     }
     let ours = |name: &String| [BOOT, CREATE].contains(&name.as_str());
@@ -184,6 +187,16 @@ fn server_cost(tools: &tools::Tools) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Measures locks of files, on one mount and between two.
+fn lock_cost(tools: &tools::Tools) -> Result<(), Failure> {
+    let script = tools::root().join("tests/scripts/locks.py");
+    let options = cluster::Options::for_command(format!("python3 '{}'", script.display()));
+    match cluster::run(Kind::Hosted, tools, &options.on(2, "1G").built_for(false))? {
+        0 => Ok(()),
+        _ => Err(Failure::new("what locks cost was not measured")),
+    }
 }
 
 /// Runs the program `soak` on a cluster of processes.
