@@ -24,7 +24,7 @@ fn done<const N: usize>(tried: [(&'static str, io::Result<()>); N]) -> Vec<&'sta
         let error = result.as_ref().err().map(Errno::from_io_error);
         assert!(matches!(error, None | Some(Some(Errno::PERM))), "{name}: {error:?}");
     }
-    tried.iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| *name).collect()
+    tried.into_iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| name).collect()
 }
 
 #[test]

@@ -179,7 +179,7 @@ fn transfer_together(shared: &Shared, requests: &mut Requests) -> bool {
         let parts: Vec<IoSlice<'_>> = blocks.map(|block| IoSlice::new(block)).collect();
         pwritev(&shared.file, &parts, at)
     } else {
-        let mut parts: Vec<IoSliceMut<'_>> = blocks.map(|block| IoSliceMut::new(block)).collect();
+        let mut parts: Vec<IoSliceMut<'_>> = blocks.map(IoSliceMut::new).collect();
         preadv(&shared.file, &mut parts, at)
     };
     if moved.is_err_and(|error| error != Errno::INTR) {

@@ -34,7 +34,7 @@ impl Run<'_, '_, '_, '_> {
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => may_add(&inode)?,
             FallocateMode::PunchHole | FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
-                may_alter(&inode)?
+                may_alter(&inode)?;
             }
         }
         if inode.offline_blocks > 0 {
