@@ -17,8 +17,9 @@
 use outrider_core::client::op::{Place, Stretch};
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BlockNo, IoError};
+use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Writes that may be behind.
@@ -53,16 +54,25 @@ struct Writes {
     since: Option<Instant>,
     /// One has failed since the last flush.
     is_lost: bool,
+    /// Threads that wait for some.
+    waiting: usize,
     /// Nobody waits for any more.
     is_over: bool,
 }
 
 /// The writes of one mount.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Behind {
     writes: Mutex<Writes>,
     ended: Condvar,
     count: AtomicUsize,
+    hurry: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl fmt::Debug for Behind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.writes.fmt(f)
+    }
 }
 
 /// The blocks that these stretches are in, if a device can have them.
@@ -75,7 +85,8 @@ pub(crate) fn extents(stretches: &[Stretch]) -> Vec<Extent> {
     extents.filter(|extent| extent.checked_end().is_some()).collect()
 }
 
-fn meet(some: &[Extent], others: &[Extent]) -> bool {
+/// Whether they have a block in common.
+pub(crate) fn meet(some: &[Extent], others: &[Extent]) -> bool {
     let meets =
         |one: &Extent, other: &Extent| one.contains(other.start()) || other.contains(one.start());
     some.iter().any(|one| others.iter().any(|other| meets(one, other)))
@@ -86,6 +97,11 @@ impl Behind {
         // A thread that panicked here holds no half-made state: each critical section is a few
         // assignments.
         self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Who writes them wants this called before anybody waits for some.
+    pub(crate) fn hurry_with(&self, hurry: impl Fn() + Send + Sync + 'static) {
+        assert!(self.hurry.set(Box::new(hurry)).is_ok(), "they have one writer");
     }
 
     /// Whether there are any.
@@ -121,8 +137,11 @@ impl Behind {
             writes.since = None;
         }
         self.count.store(writes.under_way.len(), Ordering::SeqCst);
+        let is_awaited = writes.waiting > 0;
         drop(writes);
-        self.ended.notify_all();
+        if is_awaited {
+            self.ended.notify_all();
+        }
         is_last
     }
 
@@ -138,10 +157,13 @@ impl Behind {
     }
 
     fn wait(&self, is_waited_for: impl Fn(&Write) -> bool) -> MutexGuard<'_, Writes> {
+        self.hurry.get().into_iter().for_each(|hurry| hurry());
         let mut writes = self.writes();
+        writes.waiting += 1;
         while !writes.is_over && writes.under_way.iter().any(&is_waited_for) {
             writes = self.ended.wait(writes).unwrap_or_else(PoisonError::into_inner);
         }
+        writes.waiting -= 1;
         writes
     }
 
@@ -152,7 +174,7 @@ impl Behind {
 
     /// Waits until this block can be transferred.
     pub(crate) fn settle_block(&self, blkno: BlockNo) {
-        if self.is_there() {
+        if self.has_block(blkno) {
             drop(self.wait(|write| meet(&write.extents, &[Extent::new(blkno, 1)])));
         }
     }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub(super) const BUFFER_BYTES: usize = outrider_core::client::op::IO_BYTES_MAX as usize;
 
 /// Buffers that a pool keeps.
-const KEPT: usize = 64;
+const KEPT: usize = 18;
 /// What direct transfers want.
 const ALIGN: usize = 4096;
 
@@ -45,6 +45,13 @@ impl Buffer {
         let mut buffer = Buffer::new(bytes.len());
         buffer.copy_from_slice(bytes);
         buffer
+    }
+
+    /// No more than its first bytes.
+    #[must_use]
+    pub fn cut(mut self, len: usize) -> Buffer {
+        self.len = self.len.min(len);
+        self
     }
 
     fn around(bytes: Vec<u8>, len: usize, pool: Option<Arc<Pool>>) -> Buffer {

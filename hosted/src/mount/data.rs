@@ -84,7 +84,7 @@ impl DataDevice {
     }
 
     /// Writes whole blocks, from memory that is aligned.
-    pub(super) fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
+    fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
         self.file.write_all_at(bytes, at).map_err(|error| transfer_error(&error))
     }

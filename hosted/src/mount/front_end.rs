@@ -132,7 +132,7 @@ pub struct FrontEnd<H: CoreHandle> {
     core: H,
     replies: OnceLock<Replies>,
     memory: Memory,
-    movers: Movers,
+    movers: Arc<Movers>,
     queue: Mutex<VecDeque<Waiting>>,
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
@@ -624,7 +624,7 @@ fn what(request: &mut Request<Buffer>) -> What {
             What::Read { at: *at, len: *len, room: None }
         }
         Op::Write { .. } => {
-            let data = lent.take().map(|lent| lent.buf);
+            let data = lent.take().map(|lent| lent.buf.cut(lent.len));
             What::Write { base: None, data, through: written_through(op) }
         }
         Op::Lookup { .. } => What::Lookup,

@@ -6,7 +6,10 @@
 //!   are told to close.
 //! * A write may be [behind](crate::behind): then it counts as made when it is taken, and all
 //!   jobs that touch its blocks come after it. Those of neighbouring blocks that wait at the same
-//!   time are made together.
+//!   time are made together, and small ones [wait a moment](gathering) for that, unless anybody
+//!   waits for them.
+//! * While a job could begin, some thread is on its way to it. Who takes some and leaves some calls
+//!   the next.
 //! * No job begins past the lease, as far as that is known here: those that wait begin when it is
 //!   renewed, or fail when it never will be.
 //!
@@ -14,15 +17,18 @@
 
 use super::data::{Bounce, DataDevice};
 use super::memory::Piece;
-use crate::behind::{Behind, Turn, extents};
+use crate::behind::{Behind, Turn, extents, meet};
 use crate::clock::BootClock;
 use crate::fuse::Buffer;
-use outrider_core::client::op::{Place, RequestId, Stretch, Transfer};
+use gathering::{Pace, Patch};
+use outrider_core::client::op::{IO_BYTES_MAX, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
-use outrider_hal::{BLOCK_BYTES, Clock, Instant, IoError};
+use outrider_hal::{Clock, Instant, IoError};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+mod gathering;
 
 /// Data of a request.
 #[derive(Debug)]
@@ -61,8 +67,18 @@ enum Work {
     Asked(Job),
     /// Nobody waits for this write, whose bytes are those of its stretches.
     Behind(Transfer, Buffer),
-    /// The same, of the whole blocks of one extent.
-    Whole(Buffer),
+    /// The same, of a few blocks in one extent.
+    Small(Patch),
+}
+
+impl Waiting {
+    /// The blocks that it writes, if that can be together with others.
+    fn whole(&self) -> Option<&[u8]> {
+        match &self.work {
+            Work::Small(patch) => patch.whole(),
+            Work::Asked(_) | Work::Behind(..) => None,
+        }
+    }
 }
 
 /// So many bytes are copied, which frees their memory for the next request. More keep it.
@@ -91,8 +107,9 @@ impl Leave {
 #[derive(Debug)]
 struct Jobs {
     waiting: VecDeque<Waiting>,
-    /// Threads wait although there is something to do, which comes after what is behind.
-    is_held: bool,
+    /// A thread will look at what waits.
+    is_called: bool,
+    pace: Pace,
     leave: Leave,
     closing: bool,
 }
@@ -105,21 +122,24 @@ impl Jobs {
         if !may && !self.closing && self.leave != Leave::Ended {
             return None;
         }
-        let Some(first) = self.take(behind, |_| true) else {
-            self.is_held = !self.waiting.is_empty();
-            return None;
-        };
-        let mut taken = vec![first];
-        while let Some(Waiting { work: Work::Whole(_), extents, .. }) = taken.last()
+        let mut taken = vec![self.take(behind, |_| true)?];
+        while let Some(last) = taken.last().filter(|last| last.whole().is_some())
             && taken.len() < TOGETHER
-            && let end = extents[0].end()
+            && let end = last.extents[0].end()
             && let Some(next) = self.take(behind, |waiting| {
-                matches!(waiting.work, Work::Whole(_)) && waiting.extents[0].start() == end
+                waiting.whole().is_some() && waiting.extents[0].start() == end
             })
         {
             taken.push(next);
         }
         Some((taken, may))
+    }
+
+    /// Has the last that waits to write these blocks write this too; says whether it does.
+    fn absorb(&mut self, later: &Patch, extents: &[Extent]) -> bool {
+        let last = self.waiting.iter_mut().rfind(|waiting| meet(&waiting.extents, extents));
+        let Some(Waiting { work: Work::Small(patch), .. }) = last else { return false };
+        patch.absorb(later)
     }
 
     /// The first of these that can begin.
@@ -146,11 +166,17 @@ pub(super) struct Movers {
 }
 
 impl Movers {
-    pub(super) fn new(device: DataDevice) -> Movers {
+    pub(super) fn new(device: DataDevice) -> Arc<Movers> {
         // Who says nothing of a lease has none.
         let leave = Leave::Until(Instant(u64::MAX));
-        let jobs = Jobs { waiting: VecDeque::new(), is_held: false, leave, closing: false };
-        Movers { device, jobs: Mutex::new(jobs), work: Condvar::new() }
+        let (waiting, pace) = Default::default();
+        let jobs = Jobs { waiting, is_called: false, pace, leave, closing: false };
+        let movers = Arc::new(Movers { device, jobs: Mutex::new(jobs), work: Condvar::new() });
+        if let Some(behind) = &movers.device.behind {
+            let movers = Arc::downgrade(&movers);
+            behind.hurry_with(move || movers.upgrade().iter().for_each(|movers| movers.hurry()));
+        }
+        movers
     }
 
     fn jobs(&self) -> MutexGuard<'_, Jobs> {
@@ -204,13 +230,19 @@ impl Movers {
         if extents.len() < stretches.len() {
             return Err(data);
         }
-        let Some(turn) = behind.begin(&extents, len) else { return Err(data) };
-        let (work, left) = if len > SMALL {
-            (Work::Behind(transfer.clone(), data), None)
-        } else if let Some(blocks) = whole(stretches, bytes) {
-            (Work::Whole(blocks), Some(data))
-        } else {
-            (Work::Behind(transfer.clone(), Buffer::copy(bytes)), Some(data))
+        let patch = match &stretches[..] {
+            [stretch] if len <= SMALL => Patch::new(stretch, bytes),
+            _ => None,
+        };
+        if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
+            return Ok(Some(data));
+        }
+        let kept = if len > SMALL { IO_BYTES_MAX as usize } else { len };
+        let Some(turn) = behind.begin(&extents, kept) else { return Err(data) };
+        let (work, left) = match patch {
+            Some(patch) => (Work::Small(patch), Some(data)),
+            None if len > SMALL => (Work::Behind(transfer.clone(), data), None),
+            None => (Work::Behind(transfer.clone(), Buffer::copy(bytes)), Some(data)),
         };
         self.wait_for_thread(Waiting { work, turn, extents });
         Ok(left)
@@ -222,18 +254,32 @@ impl Movers {
     }
 
     fn wait_for_thread(&self, waiting: Waiting) {
-        self.jobs().waiting.push_back(waiting);
-        self.work.notify_one();
+        let mut jobs = self.jobs();
+        let before = jobs.waiting.len();
+        match waiting.work {
+            Work::Small(_) if before < TOGETHER => jobs.pace.note_write(before == 0),
+            Work::Small(_) | Work::Behind(..) => jobs.pace.go(),
+            Work::Asked(_) => jobs.pace.hurry(),
+        }
+        jobs.waiting.push_back(waiting);
+        // Who was called for the first keeps the time.
+        if before == 0 || jobs.pace.left().is_none() {
+            self.call(jobs);
+        }
     }
 
-    /// A write that was behind has ended: others may have waited for it. Says whether it was the
-    /// last.
-    fn caught_up(&self, turn: Turn, result: Result<(), IoError>) -> bool {
-        let is_last = self.device.behind.as_ref().is_some_and(|behind| behind.end(turn, result));
-        if std::mem::take(&mut self.jobs().is_held) {
-            self.work.notify_all();
+    /// Somebody waits for what is behind.
+    fn hurry(&self) {
+        let mut jobs = self.jobs();
+        jobs.pace.hurry();
+        self.call(jobs);
+    }
+
+    fn call(&self, mut jobs: MutexGuard<'_, Jobs>) {
+        if !jobs.waiting.is_empty() && !std::mem::replace(&mut jobs.is_called, true) {
+            drop(jobs);
+            self.work.notify_one();
         }
-        is_last
     }
 
     /// Says whether jobs may begin; whether that is news.
@@ -255,11 +301,17 @@ impl Movers {
     fn next(&self) -> Option<(Vec<Waiting>, bool)> {
         let mut jobs = self.jobs();
         loop {
+            jobs.is_called = false;
+            if let Some(left) = jobs.pace.left() {
+                jobs = self.work.wait_timeout(jobs, left).unwrap_or_else(PoisonError::into_inner).0;
+                continue;
+            }
             if let Some(next) = jobs.next(self.device.behind.as_deref()) {
                 if jobs.closing {
                     // Those that wait may have nothing left to wait for.
                     self.work.notify_all();
                 }
+                self.call(jobs);
                 return Some(next);
             }
             if jobs.closing && jobs.waiting.is_empty() {
@@ -279,7 +331,7 @@ impl Movers {
         let mut bounce = Bounce::new();
         while let Some((taken, may)) = self.next() {
             let together = may && taken.len() > 1 && self.write_together(&taken);
-            for Waiting { work, turn, extents } in taken {
+            for Waiting { work, turn, .. } in taken {
                 let result = match work {
                     Work::Asked(Job { id, transfer, base, mut data }) => {
                         let result = match &mut data {
@@ -297,9 +349,13 @@ impl Movers {
                     Work::Behind(Transfer { stretches, .. }, bytes) => {
                         self.device.write(&stretches, stretches[0].at, &bytes, &mut bounce)
                     }
-                    Work::Whole(blocks) => self.device.write_blocks(extents[0].start(), &blocks),
+                    Work::Small(patch) => {
+                        let (stretch, bytes) = patch.written();
+                        self.device.write(&[stretch], stretch.at, bytes, &mut bounce)
+                    }
                 };
-                if self.caught_up(turn, result) {
+                // What has waited for it this thread finds next.
+                if self.device.behind.as_ref().is_some_and(|behind| behind.end(turn, result)) {
                     caught_up();
                 }
             }
@@ -308,29 +364,9 @@ impl Movers {
 
     /// Makes writes of whole blocks that follow each other at one go. `false` if not all were made.
     fn write_together(&self, taken: &[Waiting]) -> bool {
-        let parts = taken.iter().filter_map(|waiting| match &waiting.work {
-            Work::Whole(blocks) => Some(IoSlice::new(blocks)),
-            Work::Asked(_) | Work::Behind(..) => None,
-        });
+        let parts = taken.iter().filter_map(Waiting::whole).map(IoSlice::new);
         self.device.write_parts(taken[0].extents[0].start(), &parts.collect::<Vec<_>>())
     }
-}
-
-/// The whole blocks that such a write comes to, if it needs not be known what they hold and they
-/// follow each other.
-fn whole(stretches: &[Stretch], data: &[u8]) -> Option<Buffer> {
-    let [stretch] = stretches else { return None };
-    let start = (stretch.at % BLOCK_BYTES as u64) as usize;
-    let blocks = match stretch.place {
-        Place::Fresh(_) => stretch.blocks() as usize,
-        Place::Blocks(_) if start == 0 && data.len().is_multiple_of(BLOCK_BYTES) => {
-            data.len() / BLOCK_BYTES
-        }
-        Place::Blocks(_) | Place::Hole => return None,
-    };
-    let mut whole = Buffer::new(blocks * BLOCK_BYTES);
-    whole[start..start + data.len()].copy_from_slice(data);
-    Some(whole)
 }
 
 #[cfg(test)]
@@ -342,6 +378,7 @@ mod tests {
     use crate::mount::data::DataDevice;
     use outrider_core::client::op::{Direction, Place, RequestId, Stretch, Transfer};
     use outrider_hal::{BLOCK_BYTES, BlockNo};
+    use proptest::bool::weighted;
     use proptest::prelude::*;
     use std::sync::mpsc::channel;
 
@@ -383,8 +420,8 @@ mod tests {
         #[test]
         fn whoever_reads_sees_what_counts_as_written(
             steps in prop::collection::vec(
-                (any::<bool>(), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, any::<bool>()),
-                1..40,
+                (weighted(0.95), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, weighted(0.3)),
+                1..100,
             ),
         ) {
             let dir = tempfile::tempdir().unwrap();
@@ -405,14 +442,16 @@ mod tests {
                 for (number, (writes, at, len, whole)) in steps.into_iter().enumerate() {
                     let (at, len) = match whole {
                         true => (at - at % BLOCK_BYTES, len.next_multiple_of(BLOCK_BYTES)),
+                        // Short ones meet in a block.
+                        false if len % 2 == 0 => (at % 300 + BLOCK_BYTES - 100, len % 200 + 1),
                         false => (at, len),
                     };
                     if writes {
                         let bytes = vec![number as u8; len];
                         let transfer = transfer(Direction::Write, &fresh, at, len);
-                        // Every third waits for its end, as those that are too many do.
+                        // Some wait for their end, as those that are too many do.
                         let data = Buffer::copy(&bytes);
-                        let data = match number.is_multiple_of(3) {
+                        let data = match number.is_multiple_of(23) {
                             true => Err(data),
                             false => movers.write_behind(&transfer, data, 0),
                         };
