@@ -6,6 +6,8 @@
 
 use memmap2::{Advice, MmapMut};
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, lend};
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::configure_io_flusher_behavior;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
 
@@ -28,6 +30,20 @@ pub fn region(bytes: usize) -> io::Result<&'static mut [MaybeUninit<u8>]> {
     let _ = map.advise(Advice::HugePage);
     let map = Box::leak(Box::new(map));
     Ok(&mut lend(map)[..bytes])
+}
+
+/// Says that the kernel may need this thread, and those that it starts, to free memory: when they
+/// want some themselves, they are not made to wait until dirty pages are written.
+pub fn serve_reclaim() {
+    // Only user 0 may. Of a user's mount the kernel keeps few dirty pages, as of any by FUSE.
+    let _ = configure_io_flusher_behavior(true);
+}
+
+/// Keeps the program and all that it has bought in memory once they are touched: a lease doesn't
+/// wait for them to be read back.
+pub fn keep_resident() {
+    // A user may lock too little.
+    let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
 
 /// Memory for what goes before the process does. It is given back with this.

@@ -51,7 +51,7 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fuse::{self, Mount};
 use outrider_hosted::host::{clock_ms, machine};
 use outrider_hosted::last_word::LastWord;
-use outrider_hosted::memory::region;
+use outrider_hosted::memory::{keep_resident, region, serve_reclaim};
 use outrider_hosted::mount::{DataDevice, FrontEnd, Leave, MountOptions, NoServer, Piece};
 use outrider_hosted::net::TcpNetwork;
 use outrider_hosted::node::{Handle, HostedPump, Next, Owner, Runner};
@@ -418,6 +418,7 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         // Fails if it leads a group already, which a child doesn't.
         let _ = rustix::process::setsid();
     }
+    serve_reclaim();
     let metrics = parsed.metrics.map(Beside::listen).transpose()?;
     let _held = hold(path, volume)?;
     let mut signals = Signals::catch().map_err(failed)?;
@@ -479,6 +480,7 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
     let runner = Runner::start(pump, bell, watch).map_err(failed)?;
     let handle = runner.handle();
     let front_end = FrontEnd::new(handle.clone(), data).map_err(failed)?;
+    keep_resident();
     let _ = front.set(Arc::clone(&front_end));
     if let Some(metrics) = metrics {
         let front = Arc::downgrade(&front_end);

@@ -49,6 +49,8 @@ pub(super) enum Next {
     Submit(RequestId, Request<Buffer>),
     /// A thread that may wait for long is to [attempt](Pages::attempt) this.
     Attempt(DroppingId),
+    /// The same, unless the attempt that is at work gets through in a moment.
+    Retry(DroppingId),
     /// The core is to hear that this is done.
     Forgotten(Recall),
 }
@@ -72,6 +74,8 @@ struct Dropping {
     range: Range<u64>,
     /// What waits for it. If nothing does, nothing keeps pages from being read meanwhile.
     then: Option<Next>,
+    /// An attempt is about to begin.
+    is_due: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,8 +237,11 @@ impl Pages {
         let mut next = self.advance(ino);
         if act != Act::Writes {
             let may_hang = |at: &Dropping| at.files.last() == Some(&ino) && meet(&at.range, &range);
-            let hanging = self.droppings.iter().filter(|(_, dropping)| may_hang(dropping));
-            next.extend(hanging.map(|(id, _)| Next::Attempt(*id)));
+            for (id, dropping) in &mut self.droppings {
+                if may_hang(dropping) && !std::mem::replace(&mut dropping.is_due, true) {
+                    next.push(Next::Retry(*id));
+                }
+            }
         }
         next
     }
@@ -270,19 +277,20 @@ impl Pages {
         if files.is_empty() {
             return Next::Forgotten(recall);
         }
-        self.begin(Dropping { files, range: ALL, then: Some(Next::Forgotten(recall)) })
+        self.begin(files, ALL, Some(Next::Forgotten(recall)))
     }
 
     /// The lease is over, and others may soon have all locks. What was stored can't be written now:
     /// it stays, unless that is `for_good`.
     pub(super) fn lose_lease(&mut self, for_good: bool) -> Option<Next> {
         let files = self.noted.all(for_good);
-        (!files.is_empty()).then(|| self.begin(Dropping { files, range: ALL, then: None }))
+        (!files.is_empty()).then(|| self.begin(files, ALL, None))
     }
 
     /// What is to be dropped next; nothing if another attempt has ended it.
-    pub(super) fn attempt(&self, id: DroppingId) -> Option<Attempt> {
-        let Dropping { files, range, then } = self.droppings.get(&id)?;
+    pub(super) fn attempt(&mut self, id: DroppingId) -> Option<Attempt> {
+        let Dropping { files, range, then, is_due } = self.droppings.get_mut(&id)?;
+        *is_due = false;
         let ino = *files.last()?;
         let mut attempt = Attempt { ino, ranges: vec![range.clone()], readers: Vec::new() };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
@@ -300,9 +308,14 @@ impl Pages {
         Some(attempt)
     }
 
+    /// Whether no attempt at this file has got through yet.
+    pub(super) fn is_at(&self, id: DroppingId, ino: Ino) -> bool {
+        self.droppings.get(&id).is_some_and(|dropping| dropping.files.last() == Some(&ino))
+    }
+
     /// An attempt has got through. What follows, if it is the first.
     pub(super) fn dropped(&mut self, id: DroppingId, ino: Ino) -> Option<Next> {
-        let Dropping { files, range, then } = self.droppings.get_mut(&id)?;
+        let Dropping { files, range, then, .. } = self.droppings.get_mut(&id)?;
         files.pop_if(|last| *last == ino)?;
         if then.is_some() {
             if *range == ALL {
@@ -315,10 +328,10 @@ impl Pages {
         if files.is_empty() { self.droppings.remove(&id)?.then } else { Some(Next::Attempt(id)) }
     }
 
-    fn begin(&mut self, dropping: Dropping) -> Next {
+    fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Next>) -> Next {
         self.droppings_begun += 1;
         let id = DroppingId(self.droppings_begun);
-        self.droppings.insert(id, dropping);
+        self.droppings.insert(id, Dropping { files, range, then, is_due: true });
         Next::Attempt(id)
     }
 
@@ -333,7 +346,7 @@ impl Pages {
             let Entry { id, act, range, held } = &mut line[at];
             let then = held.take().map(|request| Next::Submit(*id, *request));
             if *act == Act::Writes && self.noted.has(ino) {
-                next.push(self.begin(Dropping { files: vec![ino], range: range.clone(), then }));
+                next.push(self.begin(vec![ino], range.clone(), then));
             } else {
                 next.extend(then);
             }

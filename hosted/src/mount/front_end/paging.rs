@@ -8,6 +8,11 @@ use crate::fuse::{Replies, have_run};
 use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId};
 use outrider_core::format::Ino;
+use std::time::Duration;
+
+/// How long an attempt has before another thread makes one. Pages are asked for in bursts, and each
+/// attempt that hangs keeps its thread.
+const PATIENCE: Duration = Duration::from_millis(1);
 
 /// What a request has to do with pages.
 #[derive(Debug, Clone, Copy)]
@@ -67,7 +72,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                     Some(error) => self.finish(id, Err(error), None),
                     None => self.deliver(&mut self.feed(Some(Waiting { id, request }))),
                 },
-                Next::Attempt(_) | Next::Forgotten(_) => self.hand_on(next),
+                Next::Attempt(_) | Next::Retry(_) | Next::Forgotten(_) => self.hand_on(next),
             }
         }
     }
@@ -76,8 +81,11 @@ impl<H: CoreHandle> FrontEnd<H> {
     pub(super) fn hand_on(&self, next: Next) {
         let Some(this) = self.this.upgrade() else { return };
         self.droppers.run(move || {
+            if let Next::Retry(_) = next {
+                std::thread::sleep(PATIENCE);
+            }
             let mut next = Some(next);
-            while let Some(Next::Attempt(id)) = next {
+            while let Some(Next::Attempt(id) | Next::Retry(id)) = next {
                 next = this.attempt(id);
             }
             match next {
@@ -95,6 +103,9 @@ impl<H: CoreHandle> FrontEnd<H> {
         for range in ranges {
             // It fails when the connection has ended: nothing more can be done then.
             let _ = notifier.drop_range(ino, range);
+            if !locked(&self.pages).is_at(id, ino) {
+                return None;
+            }
         }
         have_run(readers);
         locked(&self.pages).dropped(id, ino)

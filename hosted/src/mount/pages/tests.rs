@@ -39,7 +39,7 @@ fn recall(pages: &mut Pages, kept: Mode) -> Next {
 
 fn attempted(next: &[Next]) -> DroppingId {
     match next.last() {
-        Some(Next::Attempt(id)) => *id,
+        Some(Next::Attempt(id) | Next::Retry(id)) => *id,
         _ => panic!("{next:?}"),
     }
 }
