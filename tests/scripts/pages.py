@@ -121,6 +121,39 @@ def mapped():
     assert other[:3] == one[:3] == b"abc"
 
 
+def mixed():
+    """Any way to read shows what any way to write has left, on either host."""
+    most, paths = 40 * PAGE, make("mixed", bytes(40 * PAGE))
+    ways = [os.O_RDONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND]
+    hosts = [[os.open(path, way) for way in ways] for path in paths]
+    hosts = [(*fds, mmap.mmap(fds[1], most)) for fds in hosts]
+    model, punch = bytearray(most), ctypes.CDLL(None).fallocate
+    for _ in rounds():
+        reader, fd, appender, mapping = random.choice(hosts)
+        for way in random.choices(range(7), k=20):
+            at = random.randrange(most // 2)
+            data = random.randbytes(random.randint(1, random.choice([99, 2 * PAGE, most // 2])))
+            part = slice(at, min(at + len(data), len(model)))
+            assert os.fstat(fd).st_size == len(model)
+            if way == 0:
+                model = model.ljust(at, b"\0")
+                model[at : at + os.pwrite(fd, data, at)] = data
+            elif way == 1:
+                model += data[: os.write(appender, data)]
+            elif way == 2:
+                os.ftruncate(fd, 2 * at)
+                model = model[: 2 * at].ljust(2 * at, b"\0")
+            elif way == 3:
+                assert punch(fd, 3, ctypes.c_long(at), ctypes.c_long(len(data))) == 0
+                model[part] = bytes(len(model[part]))
+            elif way == 4:
+                mapping[part] = model[part] = data[: len(model[part])]
+            elif way == 5:
+                assert mapping[part] == model[part]
+            else:
+                assert os.pread(random.choice([reader, fd]), len(data), at) == model[part]
+
+
 def counted():
     """Each counts in bytes of its own in the same pages, by stores or by calls: none is lost."""
     pages = 1000
