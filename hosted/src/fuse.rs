@@ -85,6 +85,7 @@ mod chattr;
 mod decode;
 mod device;
 mod encode;
+mod intake;
 mod mounting;
 mod notify;
 mod wire;

@@ -154,7 +154,7 @@ def mixed():
                 assert os.pread(random.choice([reader, fd]), len(data), at) == model[part]
 
 
-def counted():
+def counted(beside=lambda fd: None):
     """Each counts in bytes of its own in the same pages, by stores or by calls: none is lost."""
     pages = 1000
     paths = make("counted", bytes(pages * PAGE))
@@ -169,12 +169,23 @@ def counted():
                 numbers[at] = number
             else:
                 os.pwrite(fd, struct.pack("Q", number), 8 * at)
-                os.ftruncate(fd, pages * PAGE)
+            if own >= 2:
+                beside(fd)
             last[at] = number
         there = memoryview(content(paths[1 - host])).cast("Q")
         assert all(there[at] == number for at, number in last.items())
 
     race(*[(count, own % 2, own, own < 4) for own in range(6)])
+
+
+def resized():
+    """The same beside truncations, during which the kernel writes no page."""
+    counted(lambda fd: os.ftruncate(fd, os.fstat(fd).st_size))
+
+
+def flushed():
+    """The same while pages are on their way back."""
+    counted(lambda fd: os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED))
 
 
 def followed(at_once=True):

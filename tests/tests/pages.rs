@@ -51,7 +51,7 @@ fn a_file_ends_behind_what_another_host_has_appended() {
 #[test]
 fn two_hosts_store_into_one_page_and_lose_nothing() {
     if maps_shared() {
-        are_right(["pagecache", "nocache"], &["mapped", "mixed", "counted", "crowded"]);
+        are_right(["pagecache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
     }
 }
 

@@ -16,6 +16,7 @@ use super::buffer::{BUFFER_BYTES, Buffer, Pool};
 use super::caller::identify;
 use super::decode::{self, Caching, Form, HEAD_BYTES, Memory, Message};
 use super::encode;
+use super::intake::{self, Intake};
 use super::mounting::{self, Detach, MountPoint, Options};
 use super::wire::{InHeader, InitIn, InitOut, OutHeader, init, opcode};
 use super::{Connection, Filesystem};
@@ -29,7 +30,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use zerocopy::{FromBytes, IntoBytes};
@@ -47,6 +48,8 @@ const COPIED_BYTES_MAX: usize = 32 * 1024;
 /// The protocol this was written for.
 const MAJOR: u32 = 7;
 const MINOR: u32 = 41;
+/// That of Linux 6.16, which writes pages back themselves.
+const MINOR_WITHOUT_COPIES: u32 = 44;
 
 const OTHER_PROTOCOL: &str = "the kernel speaks another FUSE protocol than 7";
 
@@ -83,8 +86,10 @@ pub(super) struct Device {
     caching: Caching,
     /// The connection was ended while something was mounted.
     aborted: AtomicBool,
-    /// Threads that wait for a request.
-    listening: AtomicUsize,
+    /// The kernel writes copies of pages back, and drops the pages without waiting for that.
+    writes_copies: AtomicBool,
+    /// Of each thread that reads requests.
+    intakes: Vec<Intake>,
     /// Some program has asked for a lock by fcntl(2), which ends when its process closes the file.
     /// Before that the kernel need not tell of readers that close theirs.
     has_locked: AtomicBool,
@@ -190,7 +195,19 @@ impl Replies {
     /// one reads what comes meanwhile.
     #[must_use]
     pub fn may_wait(&self) -> bool {
-        READS.get() && self.0.listening.load(Ordering::SeqCst) > 0
+        READS.get() && self.0.intakes.iter().any(Intake::is_reading)
+    }
+
+    /// Whether pages that were dropped may still be on their way here, to be written.
+    #[must_use]
+    pub fn writes_copies(&self) -> bool {
+        self.0.writes_copies.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the file system has what the kernel has asked so far. Not for threads that read
+    /// requests.
+    pub fn catch_up(&self) {
+        intake::catch_up(&self.0.fd, &self.0.intakes);
     }
 
     /// How many requests are not answered yet.
@@ -227,7 +244,8 @@ impl Mount {
             expires: AtomicBool::new(false),
             caching: options.caching,
             aborted: AtomicBool::new(false),
-            listening: AtomicUsize::new(0),
+            writes_copies: AtomicBool::new(false),
+            intakes: (0..options.readers.max(1)).map(|_| Intake::default()).collect(),
             has_locked: AtomicBool::new(false),
         });
         let (maps_shared, has_locks, readers) = (false, false, Mutex::default());
@@ -252,7 +270,7 @@ impl Mount {
         mount.device.expires.store(agreed & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&mount.device)));
         let pool = Arc::new(Pool::default());
-        for index in 0..options.readers.max(1) {
+        for index in 0..mount.device.intakes.len() {
             let device = Arc::clone(&mount.device);
             let filesystem = Arc::clone(&filesystem);
             let reader = Reader {
@@ -264,7 +282,7 @@ impl Mount {
             };
             let thread = std::thread::Builder::new()
                 .name(format!("fuse-{index}"))
-                .spawn(move || reader.run())?;
+                .spawn(move || reader.run(index))?;
             mount.readers().push(thread);
         }
         Ok(mount)
@@ -364,6 +382,9 @@ fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
         let _ = device.refuse(header.unique, Errno::PROTO);
         unsupported(what)
     })?;
+    let copies =
+        InitIn::read_from_prefix(body).is_ok_and(|(at, _)| at.minor < MINOR_WITHOUT_COPIES);
+    device.writes_copies.store(copies, Ordering::Relaxed);
     match device.write_answer(header.unique, 0, &[IoSlice::new(answer.as_bytes())]) {
         Delivery::Done => Ok(u64::from(answer.flags) | u64::from(answer.flags2) << 32),
         Delivery::Gone => Err(unsupported("the kernel ended the connection")),
@@ -414,15 +435,16 @@ struct Reader<F> {
 }
 
 impl<F: Filesystem> Reader<F> {
-    fn run(mut self) {
+    fn run(mut self, index: usize) {
         let mut head = [0; HEAD_BYTES];
         let mut message = Vec::new();
         READS.set(true);
+        self.device.intakes[index].begin();
         loop {
             let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.landing)];
-            self.device.listening.fetch_add(1, Ordering::SeqCst);
+            self.device.intakes[index].step();
             let read = readv(&self.device.fd, &mut parts);
-            self.device.listening.fetch_sub(1, Ordering::SeqCst);
+            self.device.intakes[index].step();
             let len = match read {
                 Ok(len) => len,
                 // The request was interrupted before it was read, or this thread was.

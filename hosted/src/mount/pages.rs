@@ -65,6 +65,8 @@ pub(super) struct Attempt {
     pub(super) ranges: Vec<Range<u64>>,
     /// Threads that must run on afterwards.
     pub(super) readers: Vec<u32>,
+    /// They may have been stored into.
+    pub(super) stored: bool,
 }
 
 #[derive(Debug)]
@@ -292,7 +294,8 @@ impl Pages {
         let Dropping { files, range, then, is_due } = self.droppings.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
-        let mut attempt = Attempt { ino, ranges: vec![range.clone()], readers: Vec::new() };
+        let stored = self.noted.has_stored(ino);
+        let mut attempt = Attempt { ino, stored, ranges: vec![range.clone()], readers: Vec::new() };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
         let waits = |entry: &&Entry| match entry.act {
             Act::Asks { .. } => true,

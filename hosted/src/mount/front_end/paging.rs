@@ -3,10 +3,10 @@
 //!
 //! What this module deliberately doesn't know: which pages, and why.
 
-use super::{Core, CoreHandle, FrontEnd, Waiting, locked};
+use super::{Core, CoreHandle, FrontEnd, Pending, Waiting, locked};
 use crate::fuse::{Replies, have_run};
 use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
-use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use std::time::Duration;
 
@@ -14,14 +14,19 @@ use std::time::Duration;
 /// attempt that hangs keeps its thread.
 const PATIENCE: Duration = Duration::from_millis(1);
 
+/// The kernel holds a copy back for a truncation, which it holds back for earlier copies.
+const COPY_ROUNDS: u32 = 3;
+
 /// What a request has to do with pages.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Paging {
     None,
     /// It opens this file, or the one that its answer names.
     Opens(Option<Ino>, OpenAccess),
     /// It stands in the line of this file.
     InLine(Ino),
+    /// It writes pages of this file back, or the kernel holds those back until its end.
+    WritesBack(Ino),
 }
 
 impl Paging {
@@ -30,6 +35,8 @@ impl Paging {
             Op::Open { ino, how } => Paging::Opens(Some(*ino), how.access),
             Op::Create { how, .. } => Paging::Opens(None, how.access),
             Op::Tmpfile { .. } => Paging::Opens(None, OpenAccess::ReadWrite),
+            Op::Write { ino, at: WriteAt::Mapped(_), .. } => Paging::WritesBack(*ino),
+            Op::Setattr { ino, set, .. } if set.size.is_some() => Paging::WritesBack(*ino),
             _ => Pages::line_of(op).map_or(Paging::None, Paging::InLine),
         }
     }
@@ -60,7 +67,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                 locked(&self.pages).leave(ino, id, Some(*bytes))
             }
             (Paging::InLine(ino), _) => locked(&self.pages).leave(ino, id, None),
-            (Paging::None | Paging::Opens(..), _) => Vec::new(),
+            (Paging::None | Paging::Opens(..) | Paging::WritesBack(_), _) => Vec::new(),
         }
     }
 
@@ -98,16 +105,36 @@ impl<H: CoreHandle> FrontEnd<H> {
     }
 
     fn attempt(&self, id: DroppingId) -> Option<Next> {
-        let Attempt { ino, ranges, readers } = locked(&self.pages).attempt(id)?;
-        let notifier = self.replies.get()?.notifier();
+        let Attempt { ino, ranges, readers, stored } = locked(&self.pages).attempt(id)?;
+        let replies = self.replies.get()?;
         for range in ranges {
             // It fails when the connection has ended: nothing more can be done then.
-            let _ = notifier.drop_range(ino, range);
+            let _ = replies.notifier().drop_range(ino, range);
             if !locked(&self.pages).is_at(id, ino) {
                 return None;
             }
         }
+        if stored && replies.writes_copies() {
+            self.await_copies(replies, ino);
+        }
         have_run(readers);
         locked(&self.pages).dropped(id, ino)
+    }
+
+    /// Waits for the writes of pages that the kernel had begun before it dropped these.
+    fn await_copies(&self, replies: &Replies, ino: Ino) {
+        let writes_back = |(id, pending): (&RequestId, &Pending)| {
+            (pending.paging == Paging::WritesBack(ino)).then_some((*id, pending.pid))
+        };
+        for _ in 0..COPY_ROUNDS {
+            replies.catch_up();
+            let under_way: Vec<_> = locked(&self.pending).iter().filter_map(writes_back).collect();
+            for (id, pid) in under_way {
+                while locked(&self.pending).contains_key(&id) {
+                    std::thread::sleep(PATIENCE);
+                }
+                have_run([pid]);
+            }
+        }
     }
 }

@@ -40,6 +40,10 @@ impl Noted {
         self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.read & bit(ino) != 0)
     }
 
+    pub(super) fn has_stored(&self, ino: Ino) -> bool {
+        self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.stored & bit(ino) != 0)
+    }
+
     /// Those under a lock whose pages it doesn't cover in this mode.
     pub(super) fn under(&self, name: &LockName, kept: Mode) -> Vec<Ino> {
         let Scope::Group(first) = name.scope() else { return Vec::new() };
