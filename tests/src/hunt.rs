@@ -39,9 +39,9 @@
 //! * [`Mutant::WriteOnlyItemsKept`]: what is written without having been read, the entries of
 //!   indices, no operation of a mount reads through its cache.
 //! * [`Mutant::ParkedInRevoke`]: what a kernel asks while the dropping of its pages waits for it.
-//!   The kernels there keep no pages. So it is with [`Mutant::PagesOutliveLock`],
-//!   [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`], [`Mutant::PagesWaitInFile`] and
-//!   [`Mutant::NoSlotForPages`].
+//!   A mount has pages dropped while it still serves everybody, so nothing is asked that way.
+//! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
+//!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`]: the kernels there keep no pages.
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
 //!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
 //!   though half of the kernels there go by what they were told.

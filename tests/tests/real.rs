@@ -36,6 +36,7 @@ mod no_server;
 mod odd_names;
 mod outrider_program;
 mod outrider_server;
+mod pages;
 mod preallocation;
 mod protection;
 mod remount;

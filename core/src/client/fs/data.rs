@@ -159,8 +159,7 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::Invalid.into());
         }
         self.claim(ino, true)?;
-        let partly = !matches!(at, WriteAt::Mapped(_));
-        self.lock_as(if partly { Class::Ordinary } else { Class::Notified }, ino, Mode::Write)?;
+        self.lock_inodes(&[(ino, Mode::Write)])?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
         if at == WriteAt::End {
@@ -173,6 +172,7 @@ impl Run<'_, '_, '_, '_> {
             WriteAt::End => (inode.size, u64::MAX),
             WriteAt::Mapped(at) => (at, inode.size),
         };
+        let partly = !matches!(at, WriteAt::Mapped(_));
         // Where an append goes is decided once.
         let at = *self.task.at.get_or_insert(wanted);
         let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
