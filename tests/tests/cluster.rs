@@ -52,7 +52,8 @@ fn bytes_free(at: &Path) -> u64 {
 fn a_copy_goes_on_when_the_server_is_killed_and_comes_back() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
-    let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
+    let (one, at_one) = volume.mount_with("one", "nojournal");
+    let (two, at_two) = volume.mount("two");
     let dir = at_one.clone();
     let copy = thread::spawn(move || {
         for number in 0..FILES {

@@ -35,7 +35,8 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     server.hear("listens at");
     let at = dir.path().join("at");
     fs::create_dir(&at).unwrap();
-    let mut mount = command(&["mount", "-f", "v", "at"]);
+    // So each sync shows that the server serves.
+    let mut mount = command(&["mount", "-f", "-o", "nojournal", "v", "at"]);
     let mut mount = Process::start(mount.env("PATH", std::env::var_os("PATH").unwrap()));
     mount.hear("is mounted at");
 

@@ -123,7 +123,7 @@ fn voters_and_others_are_unmounted_in_any_order() {
         let (zero, _) = vote_in(&volume, 0);
         await_leader(&volume, 0);
         let (one, _) = vote_in(&volume, 1);
-        let (plain, at) = volume.mount("plain");
+        let (plain, at) = volume.mount_with("plain", "nojournal");
         let mut mounts = [Some(zero), Some(one), Some(plain)];
         for (done, which) in order.into_iter().enumerate() {
             promptly(mounts[which].take().unwrap());
@@ -144,7 +144,8 @@ fn voters_and_others_are_unmounted_in_any_order() {
 #[test]
 fn what_is_killed_is_there_again_in_its_slot() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
-    let (mut mount, at) = vote_in(&volume, 0);
+    // So each write shows that a server is there.
+    let (mut mount, at) = volume.mount_with("voter0", "quorum_slot_nr=0,nojournal");
     await_leader(&volume, 0);
     write(&at, "one");
     // The server alone: the mount stays, and has another one soon.

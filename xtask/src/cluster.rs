@@ -323,7 +323,9 @@ impl Cluster<'_> {
             let (name, dir) = (format!("mount {number}"), scratch.join(format!("mnt{number}")));
             let slot = (number < self.options.voting.into()).then_some(slots + number);
             let slot = slot.and_then(|slot| u8::try_from(slot).ok());
-            let mount = Mount::start(&name, &self.outrider, &self.volume.path, dir, slot)?;
+            let options = slot.map(|slot| format!("quorum_slot_nr={slot}"));
+            let mount =
+                Mount::start(&name, &self.outrider, &self.volume.path, dir, options.as_deref())?;
             self.mounts.push(mount);
         }
         let interrupt = self.interrupt.clone();

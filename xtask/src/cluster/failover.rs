@@ -2,10 +2,10 @@
 //! processes or guests, is killed, or stopped in order, and how long it takes from nothing to a
 //! mount.
 //!
-//! What is timed are new files that are written and synced: that needs a commit, and a commit needs
-//! a leader. They follow each other without a pause from the signal until one was begun after the
-//! leader's end; the longest counts. The same with nothing wrong stands beside it. Nothing is
-//! asserted.
+//! What is timed are new files that are written and synced on a mount without a journal: that needs
+//! a commit, and a commit needs a leader. They follow each other without a pause from the signal
+//! until one was begun after the leader's end; the longest counts. The same with nothing wrong
+//! stands beside it. Nothing is asserted.
 //!
 //! * A server that was ended is started again at once, and the next one is ended only when leases
 //!   have long passed, at another moment of the leader's renewals each time.
@@ -215,7 +215,8 @@ impl Rig {
         }
         self.mounts += 1;
         let dir = self.dir.join(format!("mnt{}", self.mounts));
-        let mount = Mount::start("mount", &self.outrider, &self.volume.path, dir, None)?;
+        let mount =
+            Mount::start("mount", &self.outrider, &self.volume.path, dir, Some("nojournal"))?;
         let interrupt = self.interrupt.clone();
         self.mount.insert(mount).wait(|| interrupt.came())?;
         Ok(began.elapsed())

@@ -26,23 +26,24 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    /// Mounts the volume at this directory, which is made; as the voter of a slot, if there is one.
+    /// Mounts the volume at this directory, which is made, with these mount options.
     pub(crate) fn start(
         name: &str,
         outrider: &Path,
         volume: &Path,
         dir: PathBuf,
-        slot: Option<u8>,
+        options: Option<&str>,
     ) -> Result<Mount, Failure> {
         fs::create_dir(&dir).map_err(|error| Failure(format!("{}: {error}", dir.display())))?;
         let mut command = Command::new(outrider);
         command.args(["mount", "-f"]);
-        if let Some(slot) = slot {
-            command.arg("-o").arg(format!("quorum_slot_nr={slot}"));
+        if let Some(options) = options {
+            command.args(["-o", options]);
         }
         command.arg(volume).arg(&dir);
         let process = Process::start(name, &command, Farewell::Signal)?;
-        Ok(Mount { dir, votes: slot.is_some(), process: Some(process) })
+        let votes = options.is_some_and(|options| options.contains("quorum_slot_nr="));
+        Ok(Mount { dir, votes, process: Some(process) })
     }
 
     /// Its process.
