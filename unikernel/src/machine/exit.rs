@@ -1,6 +1,6 @@
 //! How the image ends: never by returning.
 
-use super::cpu::{outb, outl, triple_fault};
+use super::cpu::{inb, outb, outl, triple_fault};
 use super::power;
 use super::serial::say;
 use core::panic::PanicInfo;
@@ -15,6 +15,8 @@ pub(crate) const FAILURE: u32 = 0x11;
 /// I/O port of QEMU's pvpanic device: what to do when a guest has given up is for the host to say.
 const PANIC_PORT: u16 = 0x505;
 const PANICKED: u8 = 1;
+/// Reads of that port before the reset, in which the host has stopped the machine if it means to.
+const PANIC_READS: u32 = 10_000;
 
 /// Ends QEMU with the status for success. Without its exit device, the machine is switched off.
 pub(crate) fn success() -> ! {
@@ -28,6 +30,10 @@ pub(crate) fn success() -> ! {
 pub(crate) fn failure() -> ! {
     outl(PORT, FAILURE);
     outb(PANIC_PORT, PANICKED);
+    // A reset that overtakes the panic is all that QEMU remembers, and ends it with status 0.
+    for _ in 0..PANIC_READS {
+        inb(PANIC_PORT);
+    }
     triple_fault()
 }
 
