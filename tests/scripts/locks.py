@@ -99,6 +99,8 @@ def requests(name, entries):
     return (counted("fuse.") - before) / opens
 
 
+# A call that the mount refuses unseen costs what FUSE does.
+alone("nothing", lambda file, _: os.isatty(file.fileno()))
 alone("flock", fcntl.flock)
 alone("fcntl", fcntl.lockf)
 contended()

@@ -7,7 +7,7 @@
 //!   started again doesn't take it back.
 //! * It is another's too if a block of its head that a node has seen blank is written, whatever
 //!   with. What stood there before, and is no label, means nothing: boot code, for instance.
-//! * Neither the [marker](super::marker), nor its loss, nor a few bits that rot take it away.
+//! * Neither the [marker], nor its loss, nor a few bits that rot take it away.
 //!
 //! What this module deliberately doesn't know: any format beyond its magic number. The places are
 //! those of the formats' own documents, and of blkid.
