@@ -432,6 +432,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.beliefs.begin(&subject);
         let (signal, paging) = (Signal::None, Paging::of(&request.op));
         locked(&self.pending).insert(id, Pending { pid, what, subject, paging, signal, counted });
+        if let Paging::WritesBack(ino) = paging
+            && self.replies.get().is_some_and(Replies::writes_copies)
+            && locked(&self.pages).is_late(&request.op)
+        {
+            self.watch_late_copy(id, ino);
+        }
         if let Paging::InLine(ino) = paging {
             let next = locked(&self.pages).enter(ino, id, request);
             return self.go_on(next);

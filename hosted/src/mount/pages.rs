@@ -328,7 +328,33 @@ impl Pages {
                 file.last_page = LastPage::None;
             }
         }
-        if files.is_empty() { self.droppings.remove(&id)?.then } else { Some(Next::Attempt(id)) }
+        self.go_on(id)
+    }
+
+    /// Whether such a request writes a copy of pages that were dropped.
+    pub(super) fn is_late(&self, op: &Op) -> bool {
+        matches!(op, Op::Write { ino, at: WriteAt::Mapped(_), .. } if !self.noted.has_stored(*ino))
+    }
+
+    /// A recall that is at this file goes on without it, if nothing was stored. Its pages stay
+    /// noted, and are dropped as soon as they can be.
+    pub(super) fn pass_over(&mut self, ino: Ino) -> Vec<Next> {
+        let recalls = self.droppings.iter_mut();
+        let mut recalls = recalls.filter(|(_, at)| matches!(at.then, Some(Next::Forgotten(_))));
+        let found = recalls.find(|(_, at)| at.files.last() == Some(&ino));
+        let Some((&id, recall)) = found.filter(|_| !self.noted.has_stored(ino)) else {
+            return Vec::new();
+        };
+        recall.files.pop();
+        self.go_on(id).into_iter().chain([self.begin(vec![ino], ALL, None)]).collect()
+    }
+
+    /// What follows when a dropping is through with a file.
+    fn go_on(&mut self, id: DroppingId) -> Option<Next> {
+        match self.droppings.get(&id)?.files.is_empty() {
+            true => self.droppings.remove(&id)?.then,
+            false => Some(Next::Attempt(id)),
+        }
     }
 
     fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Next>) -> Next {

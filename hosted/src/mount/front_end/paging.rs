@@ -16,6 +16,8 @@ const PATIENCE: Duration = Duration::from_millis(1);
 
 /// The kernel holds a copy back for a truncation, which it holds back for earlier copies.
 const COPY_ROUNDS: u32 = 3;
+/// One that has waited so long for its lock may be what the lock waits for.
+const LATE_COPY: Duration = Duration::from_secs(1);
 
 /// What a request has to do with pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,6 +121,22 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         have_run(readers);
         locked(&self.pages).dropped(id, ino)
+    }
+
+    /// A copy has come after its lock has gone. Who asks for that page locks it and waits for the
+    /// copy, unseen; the copy waits for the lock, and that may wait for the page to be dropped.
+    pub(super) fn watch_late_copy(&self, id: RequestId, ino: Ino) {
+        let Some(this) = self.this.upgrade() else { return };
+        self.droppers.run(move || {
+            loop {
+                std::thread::sleep(LATE_COPY);
+                if !locked(&this.pending).contains_key(&id) {
+                    return;
+                }
+                let next = locked(&this.pages).pass_over(ino);
+                this.go_on(next);
+            }
+        });
     }
 
     /// Waits for the writes of pages that the kernel had begun before it dropped these.

@@ -88,3 +88,17 @@ fn what_may_have_been_stored_goes_for_a_reader_and_stays_in_an_outage() {
     assert!(pages.lose_lease(false).is_none() && pages.lose_lease(true).is_some());
     attempted(&[recall(pages, Mode::Read)]);
 }
+
+#[test]
+fn a_recall_passes_over_a_file_only_if_nothing_was_stored() {
+    for (access, passes) in [(OpenAccess::Read, true), (OpenAccess::ReadWrite, false)] {
+        let pages = &mut Pages::default();
+        open(pages, 1, access);
+        ask(pages, 1, 0);
+        answer(pages, 1);
+        recall(pages, Mode::Null);
+        let next = pages.pass_over(FILE);
+        assert_eq!(matches!(next[..], [Next::Forgotten(_), Next::Attempt(_)]), passes);
+        assert!(pages.noted.has(FILE));
+    }
+}
