@@ -131,12 +131,13 @@ fn a_new_boot_of_its_machine_proves_that_a_mount_is_gone() {
 /// Two machines have one name, and mount one after the other; then the first is cut off. What has
 /// become of clients by then, and after that.
 fn beside_a_copy() -> [Vec<&'static str>; 2] {
-    let (server, original) = (HostId(0), HostId(1));
     let world = Rc::new(RefCell::new(copies(13)));
     let shown = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
     shown.iter().for_each(Shown::mount);
     world.borrow_mut().run(Duration::from_secs(20)).unwrap();
     let before = ends(&shown[0]);
+    let client = |at: &&Shown| world.borrow().guest::<Platform>(at.host).unwrap().mount.client();
+    let (server, original) = (HostId(0), shown.iter().min_by_key(client).unwrap().host);
     {
         let mut world = world.borrow_mut();
         world.block(server, original, Duration::from_secs(40));
