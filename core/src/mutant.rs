@@ -211,6 +211,8 @@ mutants! {
     FileLockOutlivesOwner,
     /// A mount that has lost its file locks lets its programs believe that they have them.
     FileLockLostQuietly,
+    /// A flock is refused at once, although its holder's end may be on its way.
+    FileLockRefusedEarly,
     /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
     VacancyBeforeWelcome,
 }

@@ -209,6 +209,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::FileLocksUnreported
         | Mutant::FileLocksLostInYield
         | Mutant::FileLockLostQuietly
+        | Mutant::FileLockRefusedEarly
         | Mutant::FileLockOutlivesOwner => {
             (None, Told::Core("each_mistake_with_file_locks_is_noticed"))
         }

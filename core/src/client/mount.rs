@@ -639,7 +639,7 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.suspended && self.life == Life::Mounted && is_active(Mutant::EvictionByLease) {
             self.on_evicted(now);
         }
-        self.step_file_locks();
+        self.step_file_locks(now);
         if !self.has_ended() {
             self.step_signals(now);
             self.step_numbers(now);
@@ -700,6 +700,7 @@ impl<'m> Node<'m> for Mount<'m> {
             works.then(|| self.locks.poll_timeout()).flatten(),
             works.then(|| self.slots.next_time()).flatten(),
             self.slots.next_signal(),
+            self.file_locks.poll_timeout(),
             works.then(|| self.scan_timeout()).flatten(),
             self.transaction_timeout(),
             self.sync_timeout(),

@@ -5,7 +5,8 @@
 //!             |                                                        ^
 //!             +--> sent --> parked (the leader has it wait) -----------+
 //!             ^     |
-//!             +-----+ the mount decides alone after all, or another leader has come
+//!             +-----+ the mount decides alone after all, another leader has come, or a
+//!                     refusal is doubted
 //! ```
 //!
 //! # Invariants
@@ -17,6 +18,9 @@
 //! * Nothing is decided here but in [`step`](FileLockClient::step): who calls it has the lease.
 //! * There is room for whatever the leader grants: a request that might find none is refused before
 //!   it is sent. Giving up all that somebody has of a file always finds room.
+//! * A lock of a whole file that isn't waited for is refused only when the leader has refused it
+//!   twice, [`DOUBT`] apart. Linux tells a mount that an open file is gone after close(2) has
+//!   returned, so the end of what is in the way may still be on its way.
 //!
 //! What this module deliberately doesn't know: leases, sessions, and what a kernel asks.
 
@@ -29,7 +33,12 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, is_active};
+use core::time::Duration;
 use heapless::Vec;
+use outrider_hal::Instant;
+
+/// How long the end of another host's open file is given to reach the leader.
+pub const DOUBT: Duration = Duration::from_millis(25);
 
 /// The owner's name for a request, until it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +114,8 @@ enum Stage {
     Sent,
     Parked,
     Cancelling,
+    /// Refused once; when it is asked again, once the time was looked at.
+    Doubted(Option<Instant>),
     Over(Outcome),
 }
 
@@ -117,6 +128,8 @@ struct Asked {
     lock: FileLock,
     stage: Stage,
     is_cancelled: bool,
+    /// The leader has refused it before.
+    was_refused: bool,
     /// It was tried without waiting, and what its owner had until then is to go.
     lets_go: bool,
     /// The leader has no room for the file's locks.
@@ -127,6 +140,12 @@ struct Asked {
 }
 
 impl Asked {
+    /// Whether the leader is asked again if it refuses.
+    fn doubts(&self) -> bool {
+        (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
+            && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
+    }
+
     /// How it ends.
     fn ends(&self, outcome: Outcome) -> Stage {
         match (outcome, self.is_weakened) {
@@ -193,6 +212,7 @@ impl<'m> FileLockClient<'m> {
             lock: FileLock::NONE,
             stage: Stage::New,
             is_cancelled: false,
+            was_refused: false,
             lets_go: false,
             is_crowded: false,
             is_weakened: false,
@@ -240,6 +260,7 @@ impl<'m> FileLockClient<'m> {
             lock: FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock },
             stage,
             is_cancelled: false,
+            was_refused: false,
             lets_go: false,
             is_crowded: false,
             is_weakened: false,
@@ -303,6 +324,7 @@ impl<'m> FileLockClient<'m> {
             Stage::New if asked.want != Want::Give => {
                 asked.stage = asked.ends(Outcome::Interrupted);
             }
+            Stage::Doubted(_) => asked.stage = asked.ends(Outcome::Refused),
             Stage::New | Stage::Sent | Stage::Parked | Stage::Cancelling | Stage::Over(_) => {}
         }
     }
@@ -408,6 +430,24 @@ impl<'m> FileLockClient<'m> {
         self.asked.is_empty() && self.yields == 0 && self.leader != Leader::Hears
     }
 
+    /// Has the leader asked again for what it refused long enough ago.
+    pub fn handle_time(&mut self, now: Instant) {
+        for asked in self.asked.iter_mut() {
+            asked.stage = match asked.stage {
+                Stage::Doubted(None) => Stage::Doubted(Some(now.plus(DOUBT))),
+                Stage::Doubted(Some(due)) if due <= now => Stage::New,
+                stage => stage,
+            };
+        }
+    }
+
+    /// When that is due next.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let due = |asked: &Asked| if let Stage::Doubted(due) = asked.stage { due } else { None };
+        self.asked.iter().filter_map(due).min()
+    }
+
     /// Decides what the mount can decide alone: all, under a leader who knows no file locks. To be
     /// called under the lease only.
     pub fn step(&mut self) {
@@ -491,7 +531,12 @@ impl<'m> FileLockClient<'m> {
                     self.asked[at].stage = Stage::Cancelling;
                     say(&mut batch, Ask::Cancel, asked.number, &asked.lock);
                 }
-                Stage::New | Stage::Sent | Stage::Parked | Stage::Cancelling | Stage::Over(_) => {}
+                Stage::New
+                | Stage::Sent
+                | Stage::Parked
+                | Stage::Cancelling
+                | Stage::Doubted(_)
+                | Stage::Over(_) => {}
             }
         }
         batch
@@ -576,7 +621,8 @@ impl<'m> FileLockClient<'m> {
             };
         }
         let is_it = |asked: &Asked| {
-            asked.number == told.request && !matches!(asked.stage, Stage::Over(_) | Stage::New)
+            asked.number == told.request
+                && matches!(asked.stage, Stage::Sent | Stage::Parked | Stage::Cancelling)
         };
         match self.asked.iter().position(is_it) {
             Some(at) if self.asked[at].id.is_none() && told.what == Tell::Granted => {
@@ -603,6 +649,10 @@ impl<'m> FileLockClient<'m> {
             Tell::Refused if want == Want::Wait && !is_cancelled => {
                 self.asked[at].lets_go = true;
                 return Ok(Stage::New);
+            }
+            Tell::Refused if self.asked[at].doubts() => {
+                self.asked[at].was_refused = true;
+                return Ok(Stage::Doubted(None));
             }
             Tell::Refused if want == Want::Test => Outcome::Held(told.lock),
             Tell::Refused => Outcome::Refused,

@@ -6,13 +6,14 @@
 
 extern crate std;
 
-use super::client::{AskId, FileLockClient, Outcome, Want};
+use super::client::{AskId, DOUBT, FileLockClient, Outcome, Want};
 use super::server::FileLockServer;
 use super::{Ask, Family, File, FileLock, Kind, Message, Owner, Span, Tell, client, server};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
+use outrider_hal::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::format;
 use std::string::String;
@@ -78,6 +79,7 @@ struct Mount {
 
 struct World {
     dice: Dice,
+    now: Instant,
     leader: FileLockServer<'static>,
     mounts: Vec<Mount>,
     /// What programs were told that they have: mount, owner, file and byte.
@@ -114,7 +116,7 @@ impl World {
         leader.recovered();
         let mounts = (1..=MOUNTS as u64).map(mount).collect();
         let (dice, has) = (Dice(seed), BTreeMap::new());
-        World { dice, leader, mounts, has, ids: 0, mixes, is_old: false }
+        World { dice, now: Instant::default(), leader, mounts, has, ids: 0, mixes, is_old: false }
     }
 
     fn forget(&mut self, client: ClientId, owner: u64, lock: &FileLock) {
@@ -235,6 +237,7 @@ impl World {
     /// A mount works, and answers its programs.
     fn work(&mut self, at: usize) -> Result<(), String> {
         let mount = &mut self.mounts[at];
+        mount.locks.handle_time(self.now);
         mount.locks.step();
         if mount.is_up && !mount.asks {
             let batch = mount.locks.poll_batch();
@@ -310,6 +313,7 @@ impl World {
     }
 
     fn step(&mut self) -> Result<(), String> {
+        self.now = self.now.plus(DOUBT / 20);
         let at = self.dice.below(MOUNTS as u64) as usize;
         match self.dice.below(100) {
             0 => self.succeed(),
@@ -334,6 +338,7 @@ impl World {
             self.succeed();
         }
         for _ in 0..400 {
+            self.now = self.now.plus(DOUBT);
             for at in 0..MOUNTS {
                 (0..OWNERS).for_each(|owner| self.end(at, owner));
                 self.greet(at);
@@ -384,6 +389,40 @@ fn nobody_waits_for_ever_although_some_leaders_know_no_file_locks() {
     }
 }
 
+/// Whether a flock is had that is tried when another host's holder has ended, which its mount hears
+/// a little later; or while he lives.
+fn has_flock_after(holder_ended: bool) -> bool {
+    let mut world = World::new(0, false);
+    let settle = |world: &mut World| {
+        for at in (0..MOUNTS).cycle().take(20 * MOUNTS) {
+            world.greet(at);
+            world.work(at).and_then(|()| world.lead(at)).unwrap();
+            world.hear(at);
+        }
+    };
+    let file = file_of(0, &mut world.dice);
+    let lock = FileLock { file, kind: Kind::Exclusive, handle: 10, ..FileLock::NONE };
+    for at in [0, 1] {
+        world.mounts[at].locks.begin(AskId(1), Want::Try, &lock).unwrap();
+        world.mounts[at].calls.insert(0, Call { id: 1, want: Want::Try, lock });
+        settle(&mut world);
+    }
+    if holder_ended {
+        world.end(0, 0);
+        settle(&mut world);
+    }
+    world.now = world.now.plus(DOUBT);
+    settle(&mut world);
+    assert!(world.mounts[1].calls.is_empty(), "it is answered");
+    world.mounts[1].locks.held().next().is_some()
+}
+
+#[test]
+fn a_flock_is_refused_for_a_holder_who_lives_and_not_for_one_whose_end_is_on_its_way() {
+    assert!(has_flock_after(true));
+    assert!(!has_flock_after(false));
+}
+
 #[test]
 fn each_mistake_with_file_locks_is_noticed() {
     for mutant in [
@@ -392,9 +431,10 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::FileLocksLostInYield,
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
+        Mutant::FileLockRefusedEarly,
     ] {
         activate(Some(mutant));
-        let noticed = (0..200).any(|seed| run(seed, false).is_err());
+        let noticed = (0..200).any(|seed| run(seed, false).is_err()) || !has_flock_after(true);
         activate(None);
         assert!(noticed, "{mutant:?}");
     }

@@ -18,6 +18,7 @@ use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
 use crate::format::wire::message::{ClientRequest, FILE_LOCKS_MAX, FileLockList, FileLockRecord};
 use crate::format::{ClientId, Ino};
 use heapless::Vec;
+use outrider_hal::Instant;
 
 impl Mount<'_> {
     /// A program asks for a lock of a file, or for what is in its way, or gives one up. Answered
@@ -83,10 +84,11 @@ impl Mount<'_> {
     }
 
     /// Decides what the mount can decide alone.
-    pub(super) fn step_file_locks(&mut self) {
+    pub(super) fn step_file_locks(&mut self, now: Instant) {
         if self.file_locks.is_idle() {
             return;
         }
+        self.file_locks.handle_time(now);
         if !self.way.session.is_up() {
             self.file_locks.disconnected();
         }
