@@ -6,6 +6,7 @@ What was acknowledged is written down outside the volume. In the end all of it m
 """
 
 import collections
+import ctypes
 import itertools
 import os
 import random
@@ -18,6 +19,7 @@ from hosts import Cluster, Host, send, until
 
 # Between two files of one writer, in seconds: the volume holds a quarter of an hour of them.
 PAUSE = 0.008
+CLONE_FILES = 0x400
 
 
 def content(name: str) -> bytes:
@@ -38,6 +40,10 @@ class Writer(threading.Thread):
         self.start()
 
     def run(self) -> None:
+        # A command that is to put a cable back must inherit no file of the mount behind it: it
+        # would wait to close that.
+        if ctypes.CDLL(None).unshare(CLONE_FILES) != 0:
+            raise OSError("a writer can't have descriptors of its own")
         for number in itertools.takewhile(lambda _: self.goes_on, itertools.count(1)):
             time.sleep(PAUSE)
             try:
