@@ -286,13 +286,13 @@ fn log(event: ServerEvent) {
         ServerEvent::Left(client) => info!("client {} has left", client.0),
         ServerEvent::Evicted(client) => warning!("client {} is evicted", client.0),
         ServerEvent::Replayed(client, entries) => {
-            info!("{} entries of the journal of client {} are replayed", entries, client.0)
+            info!("{} entries of the journal of client {} are replayed", entries, client.0);
         }
         ServerEvent::JournalUnread(client, blkno) => {
-            warning!("the journal of client {} cannot be read: block {}", client.0, blkno.0)
+            warning!("the journal of client {} cannot be read: block {}", client.0, blkno.0);
         }
         ServerEvent::JournalDamaged(client) => {
-            warning!("the journal of client {} is damaged: its last syncs are lost", client.0)
+            warning!("the journal of client {} is damaged: its last syncs are lost", client.0);
         }
         ServerEvent::Namesakes(one, other) => {
             warning!("clients {} and {} have one machine-id", one.0, other.0);
