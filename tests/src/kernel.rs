@@ -330,8 +330,10 @@ impl State {
     fn shrink(&mut self, chance: Chance) {
         let names: Vec<_> = self.names.keys().cloned().collect();
         for (dir, name) in names {
-            // An open file may have been opened by another name.
-            let in_use = |inode: &Inode| inode.parent.is_some() && inode.pins > 0;
+            // An open file may have been opened by another name. Who renames or unlinks one has it
+            // locked, and holds on to the name.
+            let in_use =
+                |inode: &Inode| inode.parent.is_some() && inode.pins > 0 || !inode.sema.is_idle();
             let leaf =
                 |ino: &Ino| !self.has_below(*ino) && !self.inodes.get(ino).is_some_and(in_use);
             if self.names.get(&(dir, name.clone())).is_some_and(leaf) && self.rng.chance(chance) {
