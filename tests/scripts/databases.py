@@ -113,8 +113,8 @@ def race(cluster: Cluster, seconds: str) -> None:
             said = run(*server.client("pgbench", "-c", 4, "-T", seconds, "postgres"))
             rates.append(float(re.findall(r"tps = ([0-9.]+)", said)[0]))
             server.stop()
-        ours, ext4 = rates
-        print(f"pgbench: {ours:.0f} a second, on ext4 {ext4:.0f}: {ours / ext4:.2f}")
+        ours, local = rates
+        print(f"pgbench: {ours:.0f} a second, on ext4 {local:.0f}: {ours / local:.2f}")
 
 
 def main(seconds: str = "10") -> None:
