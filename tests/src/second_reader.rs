@@ -11,12 +11,14 @@
 //!
 //! * An image counts as agreed on only if both find nothing wrong with it, and every path, type,
 //!   size, time, link count, attribute and byte is the same.
+//! * The reader replays no journal. Where one has entries, its paths are those after our replay.
 //!
 //! What this module deliberately doesn't know: how the image came to be.
 
 use crate::crash::recovery::first_wrong;
 use crate::crash::volume::{Cluster, Seen, look};
 use crate::image::Image;
+use crate::journals;
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Block;
@@ -92,6 +94,12 @@ fn told(path: &str, seen: &Seen) -> Value {
     })
 }
 
+/// Whether a dead mount has left entries in its journal.
+fn awaits_replay(image: &Image, volume: &Super) -> bool {
+    let all = journals::newest_root(image, volume).map(|root| journals::read(image, volume, &root));
+    all.iter().flatten().any(|journal| !journal.runs.is_empty())
+}
+
 /// Asks both what stands on an image of a volume that has seen up to `clients` clients.
 ///
 /// # Errors
@@ -105,6 +113,10 @@ pub fn agree(image: &Image, volume: &Super, clients: u16) -> Result<Agreed, Stri
     let mut cluster = Cluster::with_clients(image.clone(), *volume, 1, clients);
     cluster.mount()?;
     let (tree, _) = look(&mut cluster).map_err(|error| format!("{error:?}"))?;
+    if awaits_replay(image, volume) {
+        cluster.unmount()?;
+        theirs = read(&cluster.world().borrow().disk().image())?;
+    }
     let count = |what: &Value| what.as_u64().unwrap_or(0);
     let (items, runs) = (count(&theirs["items"]), count(&theirs["trees"]["manifest"]));
     let Value::Array(paths) = theirs["tree"].take() else { return Err("no tree".to_owned()) };
