@@ -9,10 +9,11 @@
 //!
 //! # Invariants
 //!
-//! * Reader threads never wait for anything but the next request. What can't be answered at once is
-//!   parked by the [`Filesystem`] and answered later by its [`RequestId`], from any thread. One
-//!   reader that waited could be waiting for a request that only it would read
-//!   (`docs/internals/fuse.md`: threads).
+//! * The [`Filesystem`] gets requests one at a time, in the kernel's order.
+//! * A reader waits for nothing but the next request, unless it has
+//!   [stepped aside](Replies::step_aside). What can't be answered at once is parked by the
+//!   [`Filesystem`] and answered later by its [`RequestId`], from any thread. A reader that waited
+//!   could be waiting for a request that only it would read (`docs/internals/fuse.md`: threads).
 //! * Notifications wait inside the kernel for requests under way, so a reader must never send one:
 //!   their threads are the caller's.
 //! * A signal reaches the request: the kernel keeps its process waiting until the answer, even when
@@ -88,6 +89,7 @@ mod encode;
 mod intake;
 mod mounting;
 mod notify;
+mod spinning;
 mod wire;
 
 pub use abandoned::{Connection, Spare};

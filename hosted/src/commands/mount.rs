@@ -716,7 +716,6 @@ fn attach(
             (true, false) => fuse::Caching::Keeps,
             (true, true) => fuse::Caching::Reads,
         },
-        ..fuse::Options::default()
     };
     let mount = Mount::new(&options.dir, &fuse_options, |replies| {
         front_end.attach(replies);

@@ -71,11 +71,6 @@ pub fn is_ending(pid: u32) -> bool {
     status(pid).is_none_or(|status| is_killed(&status))
 }
 
-/// Whether the thread waits for something that may take long.
-pub(super) fn is_asleep(pid: u32) -> bool {
-    status(pid).is_none_or(|status| field(&status, "State").is_some_and(|at| at.starts_with('S')))
-}
-
 /// How long a thread runs at most, of its own time, from when an answer has woken it until it has
 /// entered that into the kernel's memory: some 2 us.
 const HEARING_NANOS: u64 = 50_000;

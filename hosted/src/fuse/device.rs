@@ -12,69 +12,32 @@
 //!   is written at most once. An interrupt for a request that the file system doesn't know is sent
 //!   back to the kernel.
 
-use super::buffer::{BUFFER_BYTES, Buffer, Pool};
-use super::caller::identify;
-use super::decode::{self, Caching, Form, HEAD_BYTES, Memory, Message};
+use super::buffer::{BUFFER_BYTES, Pool};
+use super::decode::{self, Caching, Form};
 use super::encode;
-use super::intake::{self, Intake};
+use super::intake::Intake;
 use super::mounting::{self, Detach, MountPoint, Options};
-use super::wire::{InHeader, InitIn, InitOut, OutHeader, init, opcode};
+use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
-use outrider_core::client::op::{Lent, Op, OpError, Reply, Request, RequestId, Valid};
-use outrider_core::format::item::Time;
+use greeting::{LOCKS, WANTED, greet};
+use outrider_core::client::op::{OpError, Reply, RequestId, Valid};
 use outrider_core::lock::client::beliefs::BRIEF;
+use reader::Reader;
 use rustix::fd::{AsRawFd, OwnedFd};
-use rustix::io::{Errno, readv, writev};
-use rustix::time::{ClockId, clock_gettime};
-use std::cell::Cell;
+use rustix::io::{Errno, ioctl_fionbio, writev};
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
-/// Background requests (readahead, write-back) under way at a time. Beyond the second number the
-/// kernel holds back those it can. Beyond the first it would hold back all, though those under way
-/// may wait for a lock that waits for the others.
-const BACKGROUND: u16 = u16::MAX;
-const CONGESTION: u16 = 384;
+mod greeting;
+mod reader;
 
-/// Writes up to this size are copied from where they landed, so that many small ones that wait
-/// don't each hold a whole buffer.
-const COPIED_BYTES_MAX: usize = 32 * 1024;
-
-/// The protocol this was written for.
-const MAJOR: u32 = 7;
-const MINOR: u32 = 41;
-/// That of Linux 6.16, which writes pages back themselves.
-const MINOR_WITHOUT_COPIES: u32 = 44;
-
-const OTHER_PROTOCOL: &str = "the kernel speaks another FUSE protocol than 7";
-
-/// What the kernel must offer: Linux 5.11.
-const NEEDED: u64 = init::ATOMIC_O_TRUNC
-    | init::BIG_WRITES
-    | init::DONT_MASK
-    | init::PARALLEL_DIROPS
-    | init::MAX_PAGES
-    | init::HANDLE_KILLPRIV_V2;
-
-/// What is used if the kernel offers it.
-const WANTED: u64 = NEEDED
-    | init::ASYNC_READ
-    | init::EXPORT_SUPPORT
-    | init::DO_READDIRPLUS
-    | init::READDIRPLUS_AUTO
-    | init::CACHE_SYMLINKS
-    | init::ABORT_ERROR
-    | init::INIT_EXT
-    | init::HAS_EXPIRE_ONLY
-    | init::DIRECT_IO_ALLOW_MMAP;
-
-/// What is used besides if locks of files are the mount's, and not the kernel's own.
-const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
+/// Threads that read requests by turns.
+const READERS: usize = 4;
 
 /// The kernel's device, and the requests under way.
 #[derive(Debug)]
@@ -88,16 +51,10 @@ pub(super) struct Device {
     aborted: AtomicBool,
     /// The kernel writes copies of pages back, and drops the pages without waiting for that.
     writes_copies: AtomicBool,
-    /// Of each thread that reads requests.
-    intakes: Vec<Intake>,
+    intake: Intake,
     /// Some program has asked for a lock by fcntl(2), which ends when its process closes the file.
     /// Before that the kernel need not tell of readers that close theirs.
     has_locked: AtomicBool,
-}
-
-std::thread_local! {
-    /// Whether this thread reads requests.
-    static READS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether an answer got there.
@@ -185,17 +142,20 @@ impl Replies {
 
     /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
-        match self.0.in_flight().remove(&id.0) {
-            Some(_) => self.0.write_answer(id.0, 0, data),
-            None => Delivery::Gone,
+        if self.0.in_flight().remove(&id.0).is_none() {
+            return Delivery::Gone;
         }
+        // The answer to an asynchronous read locks the pages that it has filled, which may be
+        // waiting to be written here.
+        self.0.intake.lay_down();
+        self.0.write_answer(id.0, 0, data)
     }
 
-    /// Whether this thread has read the request that it handles, and may wait for a device: another
-    /// one reads what comes meanwhile.
+    /// Has another thread read the requests that come, if this one does, and another can. Says
+    /// whether it may wait for a device then.
     #[must_use]
-    pub fn may_wait(&self) -> bool {
-        READS.get() && self.0.intakes.iter().any(Intake::is_reading)
+    pub fn step_aside(&self) -> bool {
+        self.0.intake.step_aside(&self.0.fd)
     }
 
     /// Whether pages that were dropped may still be on their way here, to be written.
@@ -207,7 +167,7 @@ impl Replies {
     /// Waits until the file system has what the kernel has asked so far. Not for threads that read
     /// requests.
     pub fn catch_up(&self) {
-        intake::catch_up(&self.0.fd, &self.0.intakes);
+        self.0.intake.catch_up(&self.0.fd);
     }
 
     /// How many requests are not answered yet.
@@ -237,6 +197,7 @@ impl Mount {
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
+        let intake = Intake::new(READERS)?;
         let (fd, point) = mounting::attach(at, options)?;
         let device = Arc::new(Device {
             fd,
@@ -245,7 +206,7 @@ impl Mount {
             caching: options.caching,
             aborted: AtomicBool::new(false),
             writes_copies: AtomicBool::new(false),
-            intakes: (0..options.readers.max(1)).map(|_| Intake::default()).collect(),
+            intake,
             has_locked: AtomicBool::new(false),
         });
         let (maps_shared, has_locks, readers) = (false, false, Mutex::default());
@@ -270,7 +231,8 @@ impl Mount {
         mount.device.expires.store(agreed & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&mount.device)));
         let pool = Arc::new(Pool::default());
-        for index in 0..mount.device.intakes.len() {
+        ioctl_fionbio(&mount.device.fd, true)?;
+        for index in 0..READERS {
             let device = Arc::clone(&mount.device);
             let filesystem = Arc::clone(&filesystem);
             let reader = Reader {
@@ -282,7 +244,7 @@ impl Mount {
             };
             let thread = std::thread::Builder::new()
                 .name(format!("fuse-{index}"))
-                .spawn(move || reader.run(index))?;
+                .spawn(move || reader.run())?;
             mount.readers().push(thread);
         }
         Ok(mount)
@@ -358,221 +320,6 @@ impl Drop for Mount {
         // Without either, the readers end when somebody else unmounts: not to be waited for here.
         if aborted.is_ok() && detached.is_ok() {
             self.wait();
-        }
-    }
-}
-
-/// Agrees with the kernel on the protocol; the flags that both know.
-fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
-    let mut message = vec![0; 2 * BUFFER_BYTES];
-    let len = loop {
-        match rustix::io::read(&device.fd, &mut message) {
-            Err(Errno::INTR) => {}
-            result => break result?,
-        }
-    };
-    let unsupported = |what: &str| io::Error::new(io::ErrorKind::Unsupported, what.to_owned());
-    let (header, body) = InHeader::read_from_prefix(&message[..len])
-        .map_err(|_| unsupported("the kernel's first FUSE message is too short"))?;
-    let answer = match header.opcode {
-        opcode::INIT => agree(body, rustix::param::page_size(), wanted),
-        _ => Err(OTHER_PROTOCOL),
-    };
-    let answer = answer.map_err(|what| {
-        let _ = device.refuse(header.unique, Errno::PROTO);
-        unsupported(what)
-    })?;
-    let copies =
-        InitIn::read_from_prefix(body).is_ok_and(|(at, _)| at.minor < MINOR_WITHOUT_COPIES);
-    device.writes_copies.store(copies, Ordering::Relaxed);
-    match device.write_answer(header.unique, 0, &[IoSlice::new(answer.as_bytes())]) {
-        Delivery::Done => Ok(u64::from(answer.flags) | u64::from(answer.flags2) << 32),
-        Delivery::Gone => Err(unsupported("the kernel ended the connection")),
-    }
-}
-
-/// What is answered to the kernel's offer, the body of its INIT, or why there is no agreement.
-fn agree(offer: &[u8], page_bytes: usize, wanted: u64) -> Result<InitOut, &'static str> {
-    let (offer, rest) = InitIn::read_from_prefix(offer).map_err(|_| OTHER_PROTOCOL)?;
-    if offer.major != MAJOR {
-        return Err(OTHER_PROTOCOL);
-    }
-    let mut offered = u64::from(offer.flags);
-    // Kernels before Linux 5.17 know 32 flags, and send nothing behind them.
-    if offered & init::INIT_EXT != 0
-        && let Ok((flags2, _)) = u32::read_from_prefix(rest)
-    {
-        offered |= u64::from(flags2) << 32;
-    }
-    if offered & NEEDED != NEEDED {
-        return Err("the kernel's FUSE is too old: Linux 5.11 or later is needed");
-    }
-    let agreed = offered & wanted;
-    Ok(InitOut {
-        major: MAJOR,
-        minor: offer.minor.min(MINOR),
-        max_readahead: offer.max_readahead,
-        flags: agreed as u32,
-        flags2: (agreed >> 32) as u32,
-        max_background: BACKGROUND,
-        congestion_threshold: CONGESTION,
-        max_write: BUFFER_BYTES as u32,
-        time_gran: 1,
-        // The only bound on a read. Not all pages have 4 KiB.
-        max_pages: (BUFFER_BYTES / page_bytes) as u16,
-        ..InitOut::default()
-    })
-}
-
-/// A thread that reads requests.
-struct Reader<F> {
-    device: Arc<Device>,
-    filesystem: Arc<F>,
-    /// Locks of files are the mount's.
-    has_locks: bool,
-    pool: Arc<Pool>,
-    landing: Buffer,
-}
-
-impl<F: Filesystem> Reader<F> {
-    fn run(mut self, index: usize) {
-        let mut head = [0; HEAD_BYTES];
-        let mut message = Vec::new();
-        READS.set(true);
-        self.device.intakes[index].begin();
-        loop {
-            let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.landing)];
-            self.device.intakes[index].step();
-            let read = readv(&self.device.fd, &mut parts);
-            self.device.intakes[index].step();
-            let len = match read {
-                Ok(len) => len,
-                // The request was interrupted before it was read, or this thread was.
-                Err(Errno::NOENT | Errno::INTR | Errno::AGAIN) => continue,
-                // Unmounted.
-                Err(Errno::NODEV) => return,
-                Err(_) => return self.device.aborted.store(true, Ordering::Relaxed),
-            };
-            let landed = len.saturating_sub(HEAD_BYTES);
-            let Ok((header, body)) = InHeader::read_from_prefix(&head[..len.min(HEAD_BYTES)])
-            else {
-                continue;
-            };
-            let decoded = if header.opcode == opcode::WRITE {
-                decode::decode(&header, body, landed)
-            } else {
-                message.clear();
-                message.extend_from_slice(body);
-                message.extend_from_slice(&self.landing[..landed]);
-                decode::decode(&header, &message, 0)
-            };
-            self.on_message(&header, decoded);
-        }
-    }
-
-    fn on_message(&mut self, header: &InHeader, message: Message) {
-        match message {
-            Message::Operation(op, memory, form) => {
-                let tells = self.device.has_locked.load(Ordering::Relaxed);
-                let form = if tells { form.closed_aloud() } else { form };
-                self.device.in_flight().insert(header.unique, form);
-                let lent = self.lend(memory);
-                self.hand_over(header, op, lent);
-            }
-            Message::Close(ino, owner, op) => {
-                if self.has_locks {
-                    self.filesystem.handle_close(ino, owner);
-                }
-                self.device.in_flight().insert(header.unique, Form::Plain);
-                self.hand_over(header, op, None);
-            }
-            Message::Lock(want, lock) => {
-                self.device.has_locked.store(true, Ordering::Relaxed);
-                self.device.in_flight().insert(header.unique, Form::Plain);
-                self.filesystem.handle_lock(RequestId(header.unique), header.pid, want, &lock);
-            }
-            Message::Forget(forgets) => {
-                for (ino, lookups) in forgets {
-                    self.hand_over(header, Op::Forget { ino, lookups }, None);
-                }
-            }
-            Message::Interrupt(unique) => {
-                if !self.filesystem.handle_interrupt(RequestId(unique)) {
-                    // Not heard of yet, or answered: the kernel knows which, and repeats it or not.
-                    let _ = self.device.refuse(header.unique, Errno::AGAIN);
-                }
-            }
-            Message::Destroy => {
-                let _ = self.device.write_answer(header.unique, 0, &[]);
-            }
-            Message::Refused(errno) => {
-                let _ = self.device.refuse(header.unique, errno);
-            }
-        }
-    }
-
-    fn lend(&mut self, memory: Memory) -> Option<Lent<Buffer>> {
-        match memory {
-            Memory::None => None,
-            Memory::Room(size) => Some(Lent { buf: Buffer::new(size), len: 0 }),
-            Memory::Payload(buf) => {
-                let len = buf.len();
-                Some(Lent { buf, len })
-            }
-            Memory::Landed(len) if len <= COPIED_BYTES_MAX => {
-                Some(Lent { buf: Buffer::copy(&self.landing[..len]), len })
-            }
-            Memory::Landed(len) => {
-                let fresh = self.pool.take();
-                Some(Lent { buf: std::mem::replace(&mut self.landing, fresh), len })
-            }
-        }
-    }
-
-    fn hand_over(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
-        let now = clock_gettime(ClockId::Realtime);
-        let now = Time { sec: now.tv_sec, nsec: now.tv_nsec as u32 };
-        let caller = identify(header, &op);
-        let request = Request { caller, now, op, lent };
-        self.filesystem.handle_request(RequestId(header.unique), request);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{InitOut, MAJOR, NEEDED, WANTED, agree, init};
-    use zerocopy::IntoBytes;
-
-    /// What is answered to a kernel that sends these numbers behind the protocol's.
-    fn answer(numbers: &[u32], page_bytes: usize) -> Result<InitOut, &'static str> {
-        agree([&[MAJOR, 34][..], numbers].concat().as_bytes(), page_bytes, WANTED)
-    }
-
-    #[test]
-    fn a_kernel_is_answered_with_as_many_flags_as_it_knows() {
-        let (readahead, old) = (128 << 10, NEEDED as u32 | 1);
-        let agreed = answer(&[readahead, old], 4096).unwrap();
-        assert_eq!((agreed.minor, agreed.max_readahead), (34, readahead));
-        assert_eq!((agreed.flags, agreed.flags2), (old, 0), "Linux 5.11 to 5.16");
-
-        let new = old | init::INIT_EXT as u32;
-        let known = ((init::DIRECT_IO_ALLOW_MMAP | init::HAS_EXPIRE_ONLY) >> 32) as u32;
-        let mut numbers = vec![readahead, new, u32::MAX];
-        numbers.extend([0; 11]);
-        let agreed = answer(&numbers, 4096).unwrap();
-        assert_eq!((agreed.flags, agreed.flags2), (new, known), "Linux 5.17 and later");
-        numbers[1] = old;
-        assert_eq!(answer(&numbers, 4096).unwrap().flags2, 0, "these are no flags");
-
-        assert!(answer(&[readahead, 1], 4096).is_err_and(|why| why.contains("too old")));
-        assert!(answer(&[readahead], 4096).is_err());
-    }
-
-    #[test]
-    fn a_request_fits_into_a_buffer_whatever_a_page_is() {
-        for page_bytes in [4 << 10, 16 << 10, 64 << 10] {
-            let agreed = answer(&[0, NEEDED as u32], page_bytes).unwrap();
-            assert_eq!(usize::from(agreed.max_pages) * page_bytes, 1 << 20);
         }
     }
 }

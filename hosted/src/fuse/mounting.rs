@@ -47,8 +47,6 @@ pub struct Options {
     pub acls: bool,
     /// It can be mounted again with other owners.
     pub idmap: bool,
-    /// Threads that read requests.
-    pub readers: usize,
     /// What files do with pages that are open only for reading.
     pub caching: Caching,
 }
@@ -65,7 +63,6 @@ impl Default for Options {
             file_locks: false,
             acls: false,
             idmap: false,
-            readers: 2,
             caching: Caching::Drops,
         }
     }

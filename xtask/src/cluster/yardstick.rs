@@ -43,9 +43,9 @@ struct Options {
     /// How long each phase takes.
     #[arg(long, value_name = "MS", default_value_t = 300)]
     phase_ms: u64,
-    /// Measure another program `outrider` too, for instance one of before a change.
+    /// Measure another program `outrider` too, for instance one of before a change; repeatable.
     #[arg(long, value_name = "PROGRAM")]
-    beside: Option<PathBuf>,
+    beside: Vec<PathBuf>,
     /// Leave ext4 and passthrough_hp out.
     #[arg(long)]
     alone: bool,
@@ -73,8 +73,9 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let interrupt = Interrupt::catch()?;
     let scratch = Scratch::new("yardstick").map_err(Failure)?;
     let mut systems = vec![System::outrider("this mount", &outrider, &scratch.0.join("this"))?];
-    if let Some(other) = &options.beside {
-        systems.push(System::outrider("the other", other, &scratch.0.join("other"))?);
+    for (number, other) in options.beside.iter().enumerate() {
+        let name = other.file_name().unwrap_or_default().to_string_lossy();
+        systems.push(System::outrider(&name, other, &scratch.0.join(format!("other{number}")))?);
     }
     if let Some(program) = &passthrough {
         let dir = scratch.0.join("passed");

@@ -38,7 +38,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                         }
                     }
                     Data::Room(mut room) => {
-                        if self.replies.get().is_some_and(Replies::may_wait)
+                        if self.replies.get().is_some_and(Replies::step_aside)
                             && let Some(result) = self.movers.read_now(&transfer, base, &mut room)
                         {
                             return self.moved(id, Some(Data::Room(room)), result);
