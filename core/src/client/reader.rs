@@ -198,6 +198,8 @@ pub struct Reader<'m> {
     newest: Option<Root>,
     jobs: &'m mut [Option<Job<'m>>],
     slots: &'m mut [Slot],
+    /// Some of them may be at work, or have something to tell.
+    has_fills: bool,
     search: Search,
     /// What is done when there is nothing else to do. Its request comes after those of all jobs.
     ahead: Ahead<'m>,
@@ -258,6 +260,7 @@ impl<'m> Reader<'m> {
             newest: None,
             jobs,
             slots,
+            has_fills: false,
             search: Search::Idle,
             ahead: Ahead::carve(arena, count, &cache, limits.ahead)?,
             turn: 0,
@@ -394,8 +397,14 @@ impl<'m> Reader<'m> {
         (slot.at, slot.wanted, slot.overtaken) = (*at, one_key(at), None);
         let reach = reach(at, &range);
         job(self.jobs, index).begin(What::Around(transmute!(*at), key_range(&range), reach), &root);
+        self.has_fills = true;
         self.counters.fills += 1;
         Ok(Some(index))
+    }
+
+    /// Whether no job has to be looked at, as in most steps of a mount.
+    fn is_at_rest(&self) -> bool {
+        !self.has_fills && matches!(self.search, Search::Idle)
     }
 
     /// A place for a fill: one that remembers nothing, if there is one.
@@ -449,6 +458,9 @@ impl<'m> Reader<'m> {
 
     /// The next that can go on, in turn.
     fn next_runnable(&self) -> Option<usize> {
+        if self.is_at_rest() {
+            return None;
+        }
         let count = self.jobs.len();
         (self.turn..self.turn + count).map(|at| at % count).find(|&index| {
             let slot = self.slots.get(index);
@@ -555,9 +567,13 @@ impl<'m> Reader<'m> {
 
     /// The next event.
     pub fn poll_event(&mut self) -> Option<ReaderEvent> {
+        if self.is_at_rest() && !self.starved {
+            return None;
+        }
         if let Some(event) = self.slots.iter_mut().find_map(Slot::poll_event) {
             return Some(event);
         }
+        self.has_fills = self.slots.iter().any(|slot| slot.phase != Phase::Free);
         if let Search::Over(result) = self.search {
             self.search = Search::Idle;
             return Some(ReaderEvent::Searched(result));

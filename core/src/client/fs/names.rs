@@ -557,6 +557,15 @@ impl Run<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         self.check_handle(dir, handle)?;
         let lent = self.lent.take().ok_or(OpError::Invalid)?;
+        lent.len = 0;
+        self.lock_guessed(dir, Mode::Read)?;
+        let inode = self.directory(dir)?;
+        if inode.nlink == 0 {
+            return Ok(Reply::Bytes);
+        }
+        if from == 0 {
+            self.fs.table.begin_list(handle, inode.next_readdir_pos);
+        }
         let mut writer = EntryWriter::new(lent.buf);
         let mut pos = from;
         let result = loop {
@@ -580,14 +589,6 @@ impl Run<'_, '_, '_, '_> {
         plus: bool,
         writer: &mut EntryWriter<'_>,
     ) -> Result<Option<u64>, Stop> {
-        self.lock_guessed(dir, Mode::Read)?;
-        let inode = self.directory(dir)?;
-        if inode.nlink == 0 {
-            return Ok(None);
-        }
-        if pos == 0 {
-            self.fs.table.begin_list(handle, inode.next_readdir_pos);
-        }
         if pos < FIRST_POS {
             let named = if pos == 0 { dir } else { self.parent(dir)?.unwrap_or(ROOT) };
             let attr = if plus { Some(self.list_attr(dir, named)?) } else { None };

@@ -25,6 +25,7 @@ use super::Limits;
 use crate::arena::{Arena, ArenaFull};
 use crate::client::op::{Handle, OpError};
 use crate::format::Ino;
+use crate::list::{Link, List};
 
 const NONE: u32 = u32::MAX;
 
@@ -45,8 +46,6 @@ struct Slot {
     unnamed: bool,
     /// A search for orphans has found it since.
     sighted: bool,
-    /// To be named as an orphan.
-    due: bool,
     /// If it has been written to: the write errors so far that have not touched it, or of which a
     /// handle of it was told.
     errors_told: Option<u64>,
@@ -78,7 +77,9 @@ pub(super) struct Table<'m> {
     used: u32,
     /// Where the search for a slot to be given to another goes on.
     hand: u32,
-    due_count: u32,
+    /// Slots whose inodes are to be named as orphans.
+    due: List,
+    in_due: &'m mut [Link],
     handles: &'m mut [Opened],
     handle_free: u32,
     handles_open: u32,
@@ -102,14 +103,14 @@ impl<'m> Table<'m> {
                 nameless: false,
                 unnamed: false,
                 sighted: false,
-                due: false,
                 errors_told: None,
                 next: next(index, limits.inodes),
             })?,
             free: if limits.inodes == 0 { NONE } else { 0 },
             used: 0,
             hand: 0,
-            due_count: 0,
+            due: List::EMPTY,
+            in_due: arena.slice(limits.inodes, |_| Link::FREE)?,
             handles: arena.slice(limits.handles, |index| Opened {
                 ino: Ino(0),
                 generation: 0,
@@ -164,7 +165,6 @@ impl<'m> Table<'m> {
                     nameless: false,
                     unnamed: false,
                     sighted: false,
-                    due: false,
                     errors_told: None,
                     next: self.chains[chain],
                 };
@@ -180,12 +180,11 @@ impl<'m> Table<'m> {
         let Some(id) = self.find(ino) else { return };
         let slot = &mut self.slots[id as usize];
         let used = slot.lookups > 0 || slot.opens > 0;
-        if slot.nameless && !used && !slot.due {
-            slot.due = true;
+        if slot.nameless && !used && !self.in_due[id as usize].is_listed() {
             slot.nameless = false;
-            self.due_count += 1;
+            self.due.push_back(self.in_due, id);
         }
-        if used || slot.due || slot.readers > 0 || slot.writer {
+        if used || self.in_due[id as usize].is_listed() || slot.readers > 0 || slot.writer {
             return;
         }
         self.remove(id);
@@ -201,7 +200,8 @@ impl<'m> Table<'m> {
             self.hand = if id + 1 < self.slots.len() as u32 { id + 1 } else { 0 };
             let slot = &self.slots[id as usize];
             let worked_on = slot.readers > 0 || slot.writer;
-            if slot.opens == 0 && !worked_on && !slot.nameless && !slot.due {
+            let is_orphan = slot.nameless || self.in_due[id as usize].is_listed();
+            if slot.opens == 0 && !worked_on && !is_orphan {
                 return self.remove(id);
             }
         }
@@ -293,13 +293,7 @@ impl<'m> Table<'m> {
     }
 
     pub(super) fn poll_orphan(&mut self) -> Option<Ino> {
-        if self.due_count == 0 {
-            return None;
-        }
-        let slot = self.slots.iter_mut().find(|slot| slot.ino != Ino(0) && slot.due)?;
-        slot.due = false;
-        self.due_count -= 1;
-        let ino = slot.ino;
+        let ino = self.slots[self.due.pop_front(self.in_due)? as usize].ino;
         self.free_if_unused(ino);
         Some(ino)
     }

@@ -150,6 +150,9 @@ pub(super) struct Slots<'m> {
     ages: u64,
     /// Slots that are not free.
     used: usize,
+    /// Those for requests are free from this one on. The first that is free is taken, so it is
+    /// small.
+    reach: usize,
 }
 
 impl<'m> Slots<'m> {
@@ -166,6 +169,7 @@ impl<'m> Slots<'m> {
             requests: requests as usize,
             ages: 0,
             used: 0,
+            reach: 0,
         })
     }
 
@@ -191,6 +195,7 @@ impl<'m> Slots<'m> {
         let free = self.states[..usable].iter().position(|at| at.stage == Stage::Free);
         let Some(at) = free else { return Err(request) };
         self.enter(at, id);
+        self.reach = self.reach.max(at + 1);
         self.bodies[at].request = request;
         Ok(at)
     }
@@ -228,13 +233,15 @@ impl<'m> Slots<'m> {
     pub(super) fn end(&mut self, at: usize) -> Body<'m> {
         self.used -= 1;
         self.states[at].stage = Stage::Free;
+        let last = self.states[..self.reach].iter().rposition(|at| at.stage != Stage::Free);
+        self.reach = last.map_or(0, |last| last + 1);
         core::mem::replace(&mut self.bodies[at], Body::idle())
     }
 
     /// The first operation that waits for a lock and of which this is true.
     pub(super) fn waits_for_lock(&self, is_meant: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
         let waits = |at: &usize| self.states[*at].stage == Stage::Parked(Park::Lock);
-        (0..self.states.len()).find(|at| waits(at) && is_meant(&self.bodies[*at]))
+        self.places().find(|at| waits(at) && is_meant(&self.bodies[*at]))
     }
 
     pub(super) fn body(&mut self, at: usize) -> &mut Body<'m> {
@@ -253,11 +260,15 @@ impl<'m> Slots<'m> {
         self.states[at].id
     }
 
-    /// Those that are not free. The first free slot is the one that is taken, so these stand close
-    /// together.
+    /// Slots that may be at work.
+    fn places(&self) -> impl Iterator<Item = usize> + use<> {
+        (0..self.reach).chain(self.requests..self.states.len())
+    }
+
+    /// Those that are not free.
     fn at_work(&self) -> impl Iterator<Item = (usize, &State)> {
-        let states = self.states.iter().enumerate();
-        states.filter(|(_, at)| at.stage != Stage::Free).take(self.used)
+        let states = self.places().map(|at| (at, &self.states[at]));
+        states.filter(|(_, at)| !matches!(at.stage, Stage::Free))
     }
 
     /// The slot of a request at work.
@@ -287,15 +298,7 @@ impl<'m> Slots<'m> {
         now: Instant,
         ends: impl Fn(&Body<'_>) -> bool,
     ) -> Option<usize> {
-        let mut left = self.used;
-        for at in 0..self.requests {
-            if left == 0 {
-                break;
-            }
-            if self.states[at].stage == Stage::Free {
-                continue;
-            }
-            left -= 1;
+        for at in 0..self.reach {
             let body = &mut self.bodies[at];
             match body.signal {
                 Signal::Due(due) if due <= now => body.signal = Signal::Over,
@@ -333,8 +336,8 @@ impl<'m> Slots<'m> {
 
     /// Lets those run that wait for something of this sort.
     pub(super) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
-        let at_work = self.states.iter_mut().filter(|state| state.stage != Stage::Free);
-        for state in at_work.take(self.used) {
+        for at in self.places() {
+            let state = &mut self.states[at];
             if let Stage::Parked(park) = &state.stage
                 && sort(park)
             {
