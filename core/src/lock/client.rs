@@ -47,7 +47,7 @@
 //! What this module deliberately doesn't know: items, inodes, the kernel, the session.
 
 use super::table::Table;
-use super::{Held, LockName, Mode, Refusal, ToClient, ToServer};
+use super::{LockName, Mode, Refusal};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::key::Key;
 use crate::format::{Seq, Term};
@@ -59,70 +59,11 @@ use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod beliefs;
+mod limits;
 pub mod pages;
+mod talk;
 
-/// What a lock client may use.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// Operations at a time.
-    pub ops: u32,
-    /// Locks that one operation holds, and one it waits for.
-    pub holds_per_op: u32,
-    /// Locks: in use, waited for, idle, or being given back.
-    pub locks: u32,
-    /// Idle locks that are kept. Above, the longest idle is given back.
-    pub idle: u32,
-    /// How long local operations may go on using a lock from when its revoke has arrived.
-    pub grace: Duration,
-    /// How long, within the grace, an unused lock is kept for a local operation that follows. One
-    /// writer's next write comes sooner than a lock can travel.
-    pub linger: Duration,
-    /// How long somebody may go by what he was told as briefly as can be said, if he isn't made to
-    /// forget it; it counts as twice `valid` at least.
-    pub believed: Duration,
-    /// How long he is told that names hold: see [`beliefs`]. Zero for not at all.
-    pub valid: Duration,
-    /// How long a lock must be held at most before names may be believed under it.
-    pub calm_max: Duration,
-    /// How long to wait after a refusal before asking again.
-    pub retry: Duration,
-    /// How often to ask again, when the server has no room, before the waiting operations are
-    /// refused. Below 255.
-    pub retries: u8,
-}
-
-/// Limits under which the client could not go on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LimitsError {
-    /// Every number must be at least 1, and a number of slots fits in 31 bits.
-    Range,
-    /// Locks must be more than all operations can hold together and the idle ones: else none could
-    /// be given back although an operation waits for a slot.
-    Locks,
-    /// Lingering is a part of the grace.
-    Linger,
-}
-
-impl Limits {
-    /// Checks that they go together.
-    pub fn validate(&self) -> Result<(), LimitsError> {
-        let holds = u64::from(self.ops) * u64::from(self.holds_per_op);
-        if self.retries == u8::MAX {
-            return Err(LimitsError::Range);
-        }
-        let numbers = [u64::from(self.ops), u64::from(self.locks), holds, u64::from(self.idle)];
-        if !numbers.iter().all(|number| (1..1 << 31).contains(number)) {
-            return Err(LimitsError::Range);
-        }
-        if u64::from(self.locks) <= holds + u64::from(self.idle) {
-            return Err(LimitsError::Locks);
-        }
-        if self.linger > self.grace {
-            return Err(LimitsError::Linger);
-        }
-        Ok(())
-    }
-}
+pub use limits::{Limits, LimitsError};
 
 /// An operation of the mount: its slot among those at work, below [`Limits::ops`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -491,108 +432,6 @@ impl<'m> LockClient<'m> {
         })
     }
 
-    /// A server has been greeted. Messages of other terms are refused from now on. `recorded` says
-    /// that the server will ask what is held, as the metadata server does in every term; else it
-    /// knows that nothing is. Until that is done
-    /// nothing is sent, but what is held can be used. Greeting the same term again changes nothing.
-    pub fn handle_greeting(&mut self, term: Term, recorded: bool) -> Result<(), Violation> {
-        if term == self.term {
-            return Ok(());
-        }
-        if term < self.term && !is_active(Mutant::GrantOfOldTerm) {
-            return Err(Violation::Term);
-        }
-        if !recorded && !self.holds_nothing() {
-            return Err(Violation::Forgotten);
-        }
-        self.term = term;
-        self.standing = Standing::Recovering;
-        for slot in 0..self.table.slots() {
-            let lock = &mut self.locks[slot as usize];
-            lock.told = Mode::Null;
-            lock.generation = 0;
-            lock.asked = Mode::Null;
-            lock.retry_at = None;
-            lock.retries = 0;
-            if self.table.name(slot).is_some() {
-                self.relist(slot);
-            }
-        }
-        if !recorded {
-            self.go_live();
-        }
-        Ok(())
-    }
-
-    /// A message from the server of this term.
-    pub fn handle_message(
-        &mut self,
-        now: Instant,
-        term: Term,
-        message: &ToClient,
-    ) -> Result<Reply, Violation> {
-        let is_old = term < self.term && is_active(Mutant::GrantOfOldTerm);
-        if term != self.term && !is_old {
-            return Err(Violation::Term);
-        }
-        let reply = match *message {
-            ToClient::Grant { name, generation, mode } => {
-                self.on_grant(now, name, generation, mode)?;
-                Reply::Nothing
-            }
-            ToClient::Revoke { name, generation, to } => {
-                self.on_revoke(now, name, generation, to)?;
-                Reply::Nothing
-            }
-            ToClient::Refuse { name, mode, refusal } => {
-                self.on_refuse(now, name, mode, refusal)?;
-                Reply::Nothing
-            }
-            // A client that the server has just come to know is asked too, and has nothing yet.
-            ToClient::Recover { from }
-                if self.standing == Standing::Recovering || self.holds_nothing() =>
-            {
-                Reply::Batch(from)
-            }
-            ToClient::Recover { .. } => return Err(Violation::NotAsked),
-        };
-        self.trim(now);
-        Ok(reply)
-    }
-
-    /// Fills the batch with what is held, in the order of the names, from this key on; returns how
-    /// many that are. None, and recovery is over. A lock that is being given back is still held.
-    pub fn recover(&mut self, from: Key, batch: &mut [Held]) -> usize {
-        assert!(!batch.is_empty(), "a batch must be able to hold something");
-        let mut len = 0;
-        for slot in 0..self.table.slots() {
-            let mode = self.locks[slot as usize].mode;
-            let Some(name) = self.table.name(slot) else { continue };
-            if mode == Mode::Null || name.start() < from {
-                continue;
-            }
-            let at = batch[..len].partition_point(|held| held.name < name);
-            if at < batch.len() {
-                len = batch.len().min(len + 1);
-                batch[at..len].rotate_right(1);
-                batch[at] = Held { name, mode };
-            }
-        }
-        for held in &batch[..len] {
-            let slot = self.table.find(&held.name).expect("it has just been listed");
-            self.locks[slot as usize].told = held.mode;
-            self.relist(slot);
-        }
-        if len == 0 && self.standing == Standing::Recovering {
-            self.go_live();
-        }
-        len
-    }
-
-    fn holds_nothing(&self) -> bool {
-        self.views().all(|view| view.mode == Mode::Null)
-    }
-
     /// The lease has been renewed: it ends at `until`. What waited for it goes on.
     pub fn handle_lease(&mut self, now: Instant, until: Instant) {
         let was_suspended = self.is_suspended(now);
@@ -801,23 +640,6 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    /// The next message for the server. None while it is being told what is held.
-    pub fn poll_message(&mut self, now: Instant) -> Option<ToServer> {
-        while let Some(slot) = self.outbox.pop_front(self.in_outbox) {
-            let message = self.due(slot);
-            let lock = &mut self.locks[slot as usize];
-            match message {
-                Some(ToServer::Release { kept, .. }) => lock.told = kept,
-                Some(ToServer::Request { mode, .. }) => lock.asked = mode,
-                None => continue,
-            }
-            self.relist(slot);
-            self.trim(now);
-            return message;
-        }
-        None
-    }
-
     /// All locks, for status.
     pub fn views(&self) -> impl Iterator<Item = View> + '_ {
         (0..self.table.slots()).filter_map(|slot| {
@@ -843,105 +665,6 @@ impl<'m> LockClient<'m> {
     #[must_use]
     pub fn locks_used(&self) -> u32 {
         self.table.used()
-    }
-
-    fn on_grant(
-        &mut self,
-        now: Instant,
-        name: LockName,
-        generation: u64,
-        mode: Mode,
-    ) -> Result<(), Violation> {
-        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
-        let lock = &mut self.locks[slot as usize];
-        if lock.asked != mode || mode == Mode::Null {
-            return Err(Violation::NotAsked);
-        }
-        if generation <= lock.generation {
-            return Err(Violation::Generation);
-        }
-        if lock.revoke.is_some() || !mode.covers(lock.mode) {
-            return Err(Violation::Revoking);
-        }
-        if !lock.mode.reads() {
-            self.refresh += 1;
-            lock.refresh = self.refresh;
-            lock.belief = Belief::since(now);
-        }
-        lock.asked = Mode::Null;
-        lock.retries = 0;
-        lock.generation = generation;
-        lock.mode = mode;
-        lock.told = mode;
-        self.advance(now, slot);
-        Ok(())
-    }
-
-    /// What has been given back already needs no answer: the release, sent or due, is it.
-    fn on_revoke(
-        &mut self,
-        now: Instant,
-        name: LockName,
-        generation: u64,
-        to: Mode,
-    ) -> Result<(), Violation> {
-        let Some(slot) = self.table.find(&name) else { return Ok(()) };
-        let lock = &self.locks[slot as usize];
-        if lock.told == Mode::Null {
-            // What is held but has not been reported can't have been granted in this term.
-            return if lock.mode == Mode::Null { Ok(()) } else { Err(Violation::Generation) };
-        }
-        if generation < lock.generation {
-            return Ok(());
-        }
-        if generation > lock.generation {
-            return Err(Violation::Generation);
-        }
-        if !lock.told.covers(to) {
-            return Err(Violation::Revoking);
-        }
-        if !to.covers(lock.mode) {
-            self.start_revoke(now, slot, to, Phase::Grace { until: now.plus(self.limits.grace) });
-        }
-        Ok(())
-    }
-
-    fn on_refuse(
-        &mut self,
-        now: Instant,
-        name: LockName,
-        mode: Mode,
-        refusal: Refusal,
-    ) -> Result<(), Violation> {
-        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
-        let lock = &mut self.locks[slot as usize];
-        if lock.asked != mode || mode == Mode::Null {
-            return Err(Violation::NotAsked);
-        }
-        lock.asked = Mode::Null;
-        let final_refusal = match refusal {
-            Refusal::Full | Refusal::ClientFull => {
-                lock.retries += 1;
-                lock.retries > self.limits.retries
-            }
-            Refusal::Recovering => false,
-        };
-        if !final_refusal {
-            lock.retry_at = Some(now.plus(self.limits.retry));
-        } else {
-            lock.retries = 0;
-            while let Some(index) = self.locks[slot as usize].waiters.front() {
-                let op = index / self.limits.holds_per_op;
-                self.unqueue_hold(index);
-                self.ops[op as usize].result = Err(Refused::Server(refusal));
-                self.ready.include(self.in_ready, op);
-            }
-        }
-        self.relist(slot);
-        if refusal != Refusal::Recovering {
-            self.give_back_idle(now);
-        }
-        Ok(())
     }
 
     /// Starts to give a lock back, or lowers what a revoke at work will leave.
@@ -1077,32 +800,6 @@ impl<'m> LockClient<'m> {
         if gone {
             self.table.remove(slot);
             self.locks[slot as usize] = Lock::FREE;
-        }
-    }
-
-    /// The message that the lock's state calls for.
-    fn due(&self, slot: u32) -> Option<ToServer> {
-        if self.standing != Standing::Live {
-            return None;
-        }
-        let lock = &self.locks[slot as usize];
-        let name = self.table.name(slot)?;
-        if lock.told != lock.mode {
-            let (generation, kept) = (lock.generation, lock.mode);
-            return Some(ToServer::Release { name, generation, kept });
-        }
-        let first = self.holds[lock.waiters.front()? as usize].mode;
-        let mode = lock.needs(first);
-        let free = lock.asked == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
-        (free && mode != Mode::Null).then_some(ToServer::Request { name, mode })
-    }
-
-    fn go_live(&mut self) {
-        self.standing = Standing::Live;
-        for slot in 0..self.table.slots() {
-            if self.table.name(slot).is_some() {
-                self.relist(slot);
-            }
         }
     }
 
