@@ -177,6 +177,8 @@ mutants! {
     MovedNameKept,
     /// Who changes names in a directory waits for a lock while names there are to be forgotten.
     StaleNotAnswered,
+    /// Who was turned back for that comes again before they are.
+    RepeatedInRecall,
     /// What a reader has had pinned is used again as if it were not.
     PinIgnored,
     /// A leader goes on from the newest root it finds, whatever was confirmed.

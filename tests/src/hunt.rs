@@ -45,7 +45,8 @@
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
 //!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
 //!   though half of the kernels there go by what they were told.
-//! * [`Mutant::StaleNotAnswered`]: a recall that hangs ends with the time of what was told.
+//! * [`Mutant::StaleNotAnswered`], [`Mutant::RepeatedInRecall`]: a recall that hangs ends with the
+//!   time of what was told.
 //! * [`Mutant::ClaimWithoutLease`]: what comes of a claim that is long over is harmless: it has its
 //!   own round's blocks, its commits see the later claims, and its clients have greeted a later
 //!   term. Random elections show it.
@@ -192,7 +193,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Told::Story(stories::STORED_AND_READ))
         }
-        Mutant::StaleNotAnswered => {
+        Mutant::StaleNotAnswered | Mutant::RepeatedInRecall => {
             (None, Told::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
         }
         Mutant::MovedNameKept => (None, Told::Core("a_name_that_is_moved_takes_its_time_along")),

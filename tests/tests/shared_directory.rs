@@ -164,3 +164,33 @@ fn what_is_mounted_below_stays_when_another_host_changes_something_beside_it() {
     one.stop();
     other.stop();
 }
+
+#[test]
+fn a_rename_during_a_long_recall_does_not_end_it() {
+    let Some(volume) = Volume::make("256M") else { return };
+    let _server = volume.serve();
+    let (one, here) = volume.mount("one");
+    let (other, there) = volume.mount("other");
+    let [to, fro] = ["to", "fro"].map(|name| here.join(name));
+    let dir = File::open(&there).unwrap();
+    File::create(&to).unwrap();
+    thread::sleep(Duration::from_millis(500));
+    assert!((0..20_000).all(|name| look(&path(&here, 0, name)).is_none()));
+    let last = 19_990..20_000;
+    thread::scope(|scope| {
+        let maker = scope.spawn(|| {
+            // It asks for the lock to write without having read.
+            dir.set_modified(std::time::UNIX_EPOCH).unwrap();
+            last.clone().for_each(|name| drop(File::create(path(&there, 0, name)).unwrap()));
+            last.clone().filter(|name| look(&path(&here, 0, *name)).is_none()).count()
+        });
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_millis(8) {
+            fs::rename(&to, &fro).and_then(|()| fs::rename(&fro, &to)).unwrap();
+        }
+        assert_eq!(maker.join().unwrap(), 0, "names are still believed to be missing");
+    });
+    drop(dir);
+    one.stop();
+    other.stop();
+}

@@ -306,6 +306,7 @@ impl<'m> Mount<'m> {
         if asks {
             self.slots.stand(at, Stage::Parked(Park::Statfs));
         }
+        self.hold_back(at);
         Ok(())
     }
 

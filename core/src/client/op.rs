@@ -525,6 +525,23 @@ pub enum Op {
 }
 
 impl Op {
+    /// The directories in which it changes names, if its call is repeated after
+    /// [`OpError::Stale`].
+    #[must_use]
+    pub fn changed_dirs(&self) -> [Option<Ino>; 2] {
+        match self {
+            Op::Create { dir, .. }
+            | Op::Mkdir { dir, .. }
+            | Op::Mknod { dir, .. }
+            | Op::Symlink { dir, .. }
+            | Op::Link { dir, .. }
+            | Op::Unlink { dir, .. }
+            | Op::Rmdir { dir, .. } => [Some(*dir), None],
+            Op::Rename { dir, to_dir, .. } => [Some(*dir), Some(*to_dir)],
+            _ => [None; 2],
+        }
+    }
+
     /// Whether it is there to change something: one that a read-only mount refuses, whatever it
     /// would come to.
     #[must_use]

@@ -41,7 +41,7 @@ use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::Card;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::beliefs::{Recall, believed_for};
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
 use outrider_hal::{Clock, Entropy, Instant};
@@ -81,9 +81,9 @@ const PARTING: Duration = Duration::from_secs(10);
 /// How often one without a lease whose transfers don't end shows that it lives.
 const BEAT: Duration = Duration::from_secs(5);
 
-/// The part of a lease for which the kernel may go by what it was told. Twice that is how long
-/// others wait for locks if it can't be made to forget.
-const VALID_PART: u32 = 20;
+/// The part of a lease for which the kernel may go by what it was told. So long, and a little
+/// more, others wait for locks if it can't be made to forget.
+const VALID_PART: u32 = 3;
 
 /// Mount a volume at a directory.
 ///
@@ -448,7 +448,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         Arc::new(Life { now, given_up: AtomicBool::new(false), connection: OnceLock::new(), over });
     let front = Arc::new(OnceLock::new());
     let grace = mount_grace(config.timing.lease, volume.fields().limits.recovery());
-    let ward = Ward { device: std::path::absolute(path).map_err(failed)?, believed: 2 * valid };
+    let ward =
+        Ward { device: std::path::absolute(path).map_err(failed)?, believed: believed_for(valid) };
     let witness = || Witness::start(grace, options.background, Some(&ward));
     let witness = (parsed.witness && !parsed.snapshot).then(witness).transpose();
     let witness = witness.map_err(|error| {
@@ -604,7 +605,7 @@ fn carve(
     let full = |ArenaFull| refused(StartError::Memory);
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
     limits.locks.valid = valid;
-    limits.locks.believed = 2 * config.timing.lease / VALID_PART;
+    limits.locks.believed = config.timing.lease / 10;
     if !has_journal {
         limits.journal_blocks = 0;
     }

@@ -24,28 +24,23 @@
 //! * Threads that read requests send no recall: expiring a name waits for requests in its
 //!   directory. They may drop attributes, which waits for nothing.
 //! * A recall that can't be carried out is not reported. The lock goes when the time has passed.
-//! * The number of notes is bounded. Without room, what is told holds for no time.
+//! * Recalls of names under one lock follow each other: a later one would find no notes, and be
+//!   through while the kernel still goes by what the earlier has taken.
 //!
 //! What this module deliberately doesn't know: what may be believed, and for how long.
 
 use crate::fuse::{Delivery, Notified, Notifier, have_heard, have_run};
-use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
+use outrider_core::client::op::{EntryReader, Op, OpError, Reply, Valid};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::beliefs::Recall;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
+use told::{Notes, Place, Telling, Told};
 
-/// Names and inodes that are noted at a time: some 10 MiB.
-const NOTES_MAX: usize = 1 << 16;
-
-/// So late a thread may hear an answer, though that holds for a shorter time.
-const LATE: Duration = Duration::from_millis(500);
-
-/// A name in a directory.
-type Place = (Ino, Box<[u8]>);
+mod told;
 
 /// What a request is about, as far as names go.
 #[derive(Debug)]
@@ -79,127 +74,6 @@ impl Subject {
     }
 }
 
-/// Until when the kernel may go by something: none if that isn't known yet.
-type Until = Option<Instant>;
-
-/// What the kernel was told under one lock.
-#[derive(Debug, Default)]
-struct Notes {
-    names: HashMap<Place, Until>,
-    inodes: HashMap<Ino, Until>,
-    /// The threads that were told.
-    hearers: HashMap<u32, Until>,
-}
-
-impl Notes {
-    fn len(&self) -> usize {
-        self.names.len() + self.inodes.len() + self.hearers.len()
-    }
-
-    fn drop_old(&mut self, now: Instant) {
-        self.names.retain(|_, until| holds(until, now));
-        self.inodes.retain(|_, until| holds(until, now));
-        self.hearers.retain(|_, until| holds(until, now));
-    }
-}
-
-/// What one thread is told.
-#[derive(Debug, Clone, Copy)]
-struct Telling<'v> {
-    pid: u32,
-    valid: &'v Valid,
-    now: Instant,
-}
-
-impl Telling<'_> {
-    /// When something is over that holds for so long. It begins for the kernel when the thread has
-    /// heard.
-    fn until(&self, valid: Duration) -> Option<Until> {
-        (!valid.is_zero()).then(|| Some(self.now + 2 * valid.max(LATE)))
-    }
-}
-
-#[derive(Debug, Default)]
-struct Told {
-    locks: HashMap<LockName, Notes>,
-    /// Notes of all locks.
-    count: usize,
-    /// Names that are being moved.
-    moving: HashSet<Place>,
-    /// Names whose notes were taken, and that the kernel may still go by.
-    expiring: HashSet<Place>,
-    /// The longest time that anything was told for.
-    valid: Duration,
-    /// There is no use in looking for notes that are over before this.
-    sweep_at: Option<Instant>,
-}
-
-impl Told {
-    fn note_name(&mut self, place: Place, until: Until) {
-        let notes = self.locks.entry(LockName::inode(place.0)).or_default();
-        self.count += usize::from(notes.names.insert(place, until).is_none());
-    }
-
-    /// Notes that a thread is told of a name, if that holds for any time.
-    fn tell_name(&mut self, place: Place, telling: &Telling<'_>) {
-        if let Some(until) = telling.until(telling.valid.names) {
-            self.note_hearer(place.0, telling.pid, until);
-            self.note_name(place, until);
-        }
-    }
-
-    /// The same of attributes.
-    fn tell_attributes(&mut self, attr: &Attr, telling: &Telling<'_>) {
-        let until = telling.until(telling.valid.of(attr));
-        self.note_hearer(attr.ino, telling.pid, until.unwrap_or(Some(telling.now + 2 * LATE)));
-        if let Some(until) = until {
-            let notes = self.locks.entry(LockName::inode(attr.ino)).or_default();
-            self.count += usize::from(notes.inodes.insert(attr.ino, until).is_none());
-        }
-    }
-
-    fn note_hearer(&mut self, ino: Ino, pid: u32, until: Until) {
-        let notes = self.locks.entry(LockName::inode(ino)).or_default();
-        self.count += usize::from(!notes.hearers.contains_key(&pid));
-        notes.hearers.entry(pid).and_modify(|known| *known = until.max(*known)).or_insert(until);
-    }
-
-    /// Whether the kernel may go by what it was told of a name.
-    fn knows(&self, place: &Place, now: Instant) -> bool {
-        let notes = self.locks.get(&LockName::inode(place.0));
-        let until = notes.and_then(|notes| notes.names.get(place));
-        until.is_some_and(|until| holds(until, now)) || self.expiring.contains(place)
-    }
-
-    fn take(&mut self, recall: &Recall) -> Notes {
-        let mut notes = self.locks.remove(&recall.name).unwrap_or_default();
-        if !recall.names && !notes.names.is_empty() {
-            let names = std::mem::take(&mut notes.names);
-            self.locks.insert(recall.name, Notes { names, ..Notes::default() });
-        }
-        self.count -= notes.len();
-        notes
-    }
-
-    /// Whether so many notes find room.
-    fn has_room(&mut self, more: usize, now: Instant, valid: Duration) -> bool {
-        self.valid = self.valid.max(valid);
-        if self.count + more > NOTES_MAX && self.sweep_at.is_none_or(|at| at <= now) {
-            self.sweep_at = Some(now + valid);
-            self.locks.retain(|_, notes| {
-                notes.drop_old(now);
-                notes.len() > 0
-            });
-            self.count = self.locks.values().map(Notes::len).sum();
-        }
-        self.count + more <= NOTES_MAX
-    }
-}
-
-fn holds(until: &Until, now: Instant) -> bool {
-    until.is_none_or(|until| until > now)
-}
-
 /// What the kernel believes.
 #[derive(Debug, Default)]
 pub(super) struct Beliefs {
@@ -214,6 +88,8 @@ pub(super) struct Beliefs {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Recall>,
+    /// Locks whose names a thread is having expire.
+    expiring: Vec<LockName>,
     closed: bool,
 }
 
@@ -232,13 +108,14 @@ impl Beliefs {
     /// A request has come that may move a name.
     pub(super) fn begin(&self, subject: &Subject) {
         let Subject::Move([from, to]) = subject else { return };
-        let now = Instant::now();
         let mut told = locked(&self.told);
-        for (from, to) in [(from, to), (to, from)] {
-            if told.knows(from, now) {
-                told.note_name(to.clone(), None);
-            }
-            told.moving.insert(from.clone());
+        // The notes of a lock may have been taken, and the kernel still go by them.
+        let is_believed = |place: &Place| {
+            told.has_name(place)
+                || locked(&self.recalls).expiring.contains(&LockName::inode(place.0))
+        };
+        for (to, is_believed) in [(to, is_believed(from)), (from, is_believed(to))] {
+            told.begin_move(to, is_believed);
         }
     }
 
@@ -254,12 +131,14 @@ impl Beliefs {
     ) -> Delivery {
         if let Subject::Move(places) = subject {
             let written = write(&Valid::default());
-            self.end_move(places);
+            places.iter().for_each(|place| locked(&self.told).end_move(Instant::now(), place));
             return written;
         }
         if let Subject::Close(ino) = subject {
             let written = write(&Valid::default());
-            self.drop_attributes(*ino);
+            if locked(&self.told).has_attributes(*ino) {
+                self.drop_attributes(*ino);
+            }
             return written;
         }
         if valid.recalled.is_none() {
@@ -273,24 +152,19 @@ impl Beliefs {
         if !notifier.can_expire() {
             valid.names = Duration::ZERO;
         }
-        if !self.note(pid, subject, result, lent, &valid) {
-            drop(begun);
-            return write(&Valid::default());
-        }
-        write(&valid)
+        write(&self.note(pid, subject, result, lent, valid).unwrap_or_default())
     }
 
-    /// Notes what an answer tells a thread. Says whether it may be told for some time.
+    /// Notes what an answer tells a thread. Says for how long it may be told, if for any time.
     fn note(
         &self,
         pid: u32,
         subject: &Subject,
         result: &Result<Reply, OpError>,
         lent: &[u8],
-        valid: &Valid,
-    ) -> bool {
-        let telling = Telling { pid, valid, now: Instant::now() };
-        let longest = valid.names.max(valid.attributes).max(LATE);
+        valid: Valid,
+    ) -> Option<Valid> {
+        let mut telling = Telling { pid, valid, now: Instant::now() };
         let mut told = locked(&self.told);
         let (named, attr) = match (subject, result) {
             (Subject::Name(place), Ok(Reply::Entry(attr) | Reply::Created(attr, _))) => {
@@ -298,55 +172,44 @@ impl Beliefs {
             }
             (Subject::Name(place), Err(OpError::NotFound)) => (Some(place), None),
             (_, Ok(Reply::Attr(attr))) => (None, Some(attr)),
-            (Subject::List(dir), Ok(Reply::Bytes)) => {
-                let notes = 4 * EntryReader::new(lent).count();
-                if !told.moving.is_empty() || !told.has_room(notes, telling.now, longest) {
-                    return false;
-                }
+            (Subject::List(dir), Ok(Reply::Bytes)) if !told.is_moving(*dir, None) => {
+                let names = EntryReader::new(lent).count();
+                telling.valid.names = told.allow(telling.now, names, valid.names);
                 for entry in EntryReader::new(lent) {
-                    told.tell_name((*dir, entry.name.into()), &telling);
+                    told.tell_name(*dir, entry.name, &telling);
                     entry.attr.iter().for_each(|attr| told.tell_attributes(attr, &telling));
                 }
-                return true;
+                return Some(telling.valid);
             }
-            (_, _) => return false,
+            (_, _) => return None,
         };
-        let moves = named.is_some_and(|place| told.moving.contains(place));
-        if moves || !told.has_room(4, telling.now, longest) {
-            return false;
+        if named.is_some_and(|(dir, name)| told.is_moving(*dir, Some(name))) {
+            return None;
         }
-        named.into_iter().for_each(|place| told.tell_name(place.clone(), &telling));
+        telling.valid.names = told.allow(telling.now, 1, valid.names);
+        named.into_iter().for_each(|(dir, name)| told.tell_name(*dir, name, &telling));
         attr.into_iter().for_each(|attr| told.tell_attributes(attr, &telling));
-        true
+        Some(telling.valid)
     }
 
-    /// Attributes have changed in a way that the kernel doesn't know of. This never waits.
-    fn drop_attributes(&self, ino: Ino) {
-        let told = locked(&self.told);
-        let notes = told.locks.get(&LockName::inode(ino));
-        let is_noted = notes.is_some_and(|notes| notes.inodes.contains_key(&ino));
-        drop(told);
-        if let Some(notifier) = self.notifier.get().filter(|_| is_noted) {
+    /// Has the kernel ask for these attributes again. This never waits.
+    pub(super) fn drop_attributes(&self, ino: Ino) {
+        if let Some(notifier) = self.notifier.get() {
             // One that it can't be told of it doesn't know, or the connection has ended.
             let _ = notifier.drop_attributes(ino);
         }
     }
 
-    fn end_move(&self, places: &[Place; 2]) {
-        let mut told = locked(&self.told);
-        let until = Instant::now() + 2 * told.valid;
-        for place in places {
-            told.moving.remove(place);
-            let notes = told.locks.get_mut(&LockName::inode(place.0));
-            if let Some(noted @ None) = notes.and_then(|notes| notes.names.get_mut(place)) {
-                *noted = Some(until);
-            }
-        }
-    }
-
     /// Something is to be forgotten. Doesn't wait.
     pub(super) fn recall(&self, recall: Recall) {
-        locked(&self.recalls).waiting.push_back(recall);
+        let mut queue = locked(&self.recalls);
+        match queue.waiting.iter_mut().find(|at| at.names && recall.names && at.name == recall.name)
+        {
+            // Only the newest counts for the core.
+            Some(waiting) => waiting.number = waiting.number.max(recall.number),
+            None => queue.waiting.push_back(recall),
+        }
+        drop(queue);
         // Not all take names.
         if recall.names { self.news.notify_all() } else { self.news.notify_one() }
     }
@@ -365,8 +228,11 @@ impl Beliefs {
             if queue.closed {
                 return None;
             }
-            let next = queue.waiting.iter().position(|recall| may_wait || !recall.names);
+            let may_begin =
+                |at: &Recall| !at.names || may_wait && !queue.expiring.contains(&at.name);
+            let next = queue.waiting.iter().position(may_begin);
             if let Some(recall) = next.and_then(|at| queue.waiting.remove(at)) {
+                queue.expiring.extend(recall.names.then_some(recall.name));
                 return Some(recall);
             }
             queue = self.news.wait(queue).unwrap_or_else(PoisonError::into_inner);
@@ -384,49 +250,41 @@ impl Beliefs {
             // Whoever writes an answer is waited for; who comes later sees the number.
             let mut begun = self.begun.write().unwrap_or_else(PoisonError::into_inner);
             *begun = recall.number.max(*begun);
-            let now = Instant::now();
-            let mut told = locked(&self.told);
-            let mut notes = told.take(recall);
-            notes.drop_old(now);
-            told.expiring.extend(notes.names.keys().cloned());
-            notes
+            locked(&self.told).take(Instant::now(), recall)
         };
-        if notes.len() == 0 {
-            return Ok(());
-        }
         let forgotten = self.notify(recall, &notes, heard);
-        let mut told = locked(&self.told);
-        for (place, until) in notes.names {
-            told.expiring.remove(&place);
-            if forgotten.is_err() {
-                told.note_name(place, until);
-            }
+        if forgotten.is_err() {
+            locked(&self.told).put_back(Instant::now(), recall.name, notes);
+        }
+        if recall.names {
+            // This thread takes the one that has waited for it.
+            locked(&self.recalls).expiring.retain(|name| *name != recall.name);
         }
         forgotten
     }
 
     fn notify(&self, recall: &Recall, notes: &Notes, heard: impl FnOnce()) -> io::Result<()> {
-        let notifier = self.notifier.get().ok_or(io::ErrorKind::NotConnected)?;
-        let await_hearers = || match have_heard(notes.hearers.keys().copied()) {
+        let Some(notifier) = self.notifier.get() else { return Ok(()) };
+        let await_hearers = || match have_heard(notes.hearers()) {
             true => Ok(()),
             false => Err(io::Error::from(io::ErrorKind::TimedOut)),
         };
-        if notes.names.is_empty() {
-            have_run(notes.hearers.keys().copied());
+        if notes.names().len() == 0 {
+            have_run(notes.hearers());
         } else {
             await_hearers()?;
             heard();
         }
-        for (dir, name) in notes.names.keys() {
+        for (dir, name) in notes.names() {
             notifier.expire_entry(*dir, name)?;
         }
         let mut unknown = Vec::new();
-        for ino in notes.inodes.keys() {
-            if notifier.drop_attributes(*ino)? == Notified::Unknown {
-                unknown.push(*ino);
+        for ino in notes.inodes() {
+            if notifier.drop_attributes(ino)? == Notified::Unknown {
+                unknown.push(ino);
             }
         }
-        if recall.names && notes.names.is_empty() && !unknown.is_empty() {
+        if recall.names && notes.names().len() == 0 && !unknown.is_empty() {
             await_hearers()?;
             for ino in unknown {
                 notifier.drop_attributes(ino)?;

@@ -54,6 +54,8 @@ struct Pending {
     what: What,
     /// Which names the answer tells of.
     subject: Subject,
+    /// Where it changes names.
+    dirs: [Option<Ino>; 2],
     paging: Paging,
     signal: Signal,
     /// As what it is counted, if it is.
@@ -431,7 +433,9 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         self.beliefs.begin(&subject);
         let (signal, paging) = (Signal::None, Paging::of(&request.op));
-        locked(&self.pending).insert(id, Pending { pid, what, subject, paging, signal, counted });
+        let dirs = request.op.changed_dirs();
+        locked(&self.pending)
+            .insert(id, Pending { pid, what, subject, dirs, paging, signal, counted });
         if let Paging::WritesBack(ino) = paging
             && self.replies.get().is_some_and(Replies::writes_copies)
             && locked(&self.pages).is_late(&request.op)
@@ -511,6 +515,10 @@ impl<H: CoreHandle> FrontEnd<H> {
     ) {
         let bytes = lent.map_or(&[][..], |lent| &lent.buf[..lent.len]);
         let result = result.map_err(|error| self.told(error, &pending));
+        if result == Err(OpError::Stale) {
+            // So the call that is repeated asks for something before it locks them again.
+            pending.dirs.iter().flatten().for_each(|dir| self.beliefs.drop_attributes(*dir));
+        }
         // What the connection doesn't take any more, the kernel has forgotten with all the rest.
         let _ = match (pending.what, result) {
             (What::Read { at, room, .. }, Ok(Reply::Count(count))) => {
@@ -681,6 +689,7 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
             pid,
             what: What::Lock,
             subject: Subject::None,
+            dirs: [None; 2],
             paging: Paging::None,
             signal: Signal::None,
             counted: Some(self.tally.note_lock()),

@@ -14,19 +14,20 @@
 //!   for which it waits in the same way. So who would change names in a directory, waits for a lock
 //!   and has changed nothing is turned back while names there are recalled. Linux then walks the
 //!   path again and repeats the call, once: so no thread is turned back again before a call of its
-//!   that changes names has ended.
+//!   that changes names has ended. Its walk, which has no directory locked yet, waits for the end
+//!   of the recall: the kernel forgets one name at a time, and would let it in between two.
 //! * What the forgetting of pages waits for finds a slot, though all others wait for their lock.
 //!
 //! What this module deliberately doesn't know: how the kernel is made to forget.
 
-use super::slots::Body;
+use super::slots::{Body, Park, Stage};
 use super::{Mount, context};
 use crate::client::fs::Context;
 use crate::client::op::{EntryReader, Op, OpError, Reply, Valid, WriteAt};
 use crate::format::Ino;
 use crate::lock::LockName;
 use crate::lock::client::beliefs::{BRIEF, Recall};
-use crate::lock::client::{Class, OpId};
+use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
@@ -35,36 +36,35 @@ use outrider_hal::Instant;
 /// Whoever hasn't repeated his call by then won't.
 const REPEATED_IN: Duration = Duration::from_secs(60);
 
-/// Threads that were turned back, and when.
+/// The directories in which an operation changes names.
+type Dirs = [Option<Ino>; 2];
+
+/// Threads that were turned back.
 #[derive(Debug, Default)]
-pub(super) struct TurnedBack(Deque<(u32, Instant), 64>);
+pub(super) struct TurnedBack(Deque<Turned, 64>);
+
+#[derive(Debug)]
+struct Turned {
+    pid: u32,
+    at: Instant,
+    /// From where, until it has asked for something again.
+    from: Option<Dirs>,
+}
 
 impl TurnedBack {
     fn has(&self, pid: u32) -> bool {
-        self.0.iter().any(|(turned, _)| *turned == pid)
+        self.0.iter().any(|turned| turned.pid == pid)
     }
 
     fn forget_old(&mut self, now: Instant) {
-        while self.0.front().is_some_and(|(_, at)| at.plus(REPEATED_IN) <= now) {
+        while self.0.front().is_some_and(|turned| turned.at.plus(REPEATED_IN) <= now) {
             self.0.pop_front();
         }
     }
 }
 
-/// The directories in which an operation changes names, if its call is repeated after
-/// [`OpError::Stale`].
-fn changed_dirs(op: &Op) -> [Option<Ino>; 2] {
-    match op {
-        Op::Create { dir, .. }
-        | Op::Mkdir { dir, .. }
-        | Op::Mknod { dir, .. }
-        | Op::Symlink { dir, .. }
-        | Op::Link { dir, .. }
-        | Op::Unlink { dir, .. }
-        | Op::Rmdir { dir, .. } => [Some(*dir), None],
-        Op::Rename { dir, to_dir, .. } => [Some(*dir), Some(*to_dir)],
-        _ => [None; 2],
-    }
+fn is_recalled(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
+    dirs.iter().flatten().any(|dir| locks.is_recalled(now, &LockName::inode(*dir)))
 }
 
 impl Mount<'_> {
@@ -82,17 +82,35 @@ impl Mount<'_> {
     /// Turns back whom a recall would wait for, though he may be waiting for it.
     pub(super) fn turn_back(&mut self, now: Instant) {
         self.turned_back.forget_old(now);
+        let locks = &self.locks;
+        self.slots
+            .wake(|park| matches!(park, Park::Recall(dirs) if !is_recalled(locks, now, dirs)));
         if is_active(Mutant::StaleNotAnswered) || !self.locks.is_recalling(now) {
             return;
         }
         while !self.turned_back.0.is_full()
             && let Some(at) = self.slots.waits_for_lock(|body| self.is_in_way(now, body))
         {
-            let pid = self.slots.body(at).request.caller.pid;
+            let request = &self.slots.body(at).request;
+            let turned =
+                Turned { pid: request.caller.pid, at: now, from: Some(request.op.changed_dirs()) };
             let mut cx = context!(self, now, at as u32);
             self.fs.give_up(&mut cx, &mut self.slots.body(at).task);
             self.finish(at, Err(OpError::Stale));
-            self.turned_back.0.push_back((pid, now)).expect("there is room");
+            self.turned_back.0.push_back(turned).expect("there is room");
+        }
+    }
+
+    /// A request has come. It waits if it begins the walk of a thread that was turned back.
+    pub(super) fn hold_back(&mut self, at: usize) {
+        let request = &self.slots.body(at).request;
+        let walks = matches!(request.op, Op::Getattr { .. } | Op::Lookup { .. });
+        let turned = self.turned_back.0.iter_mut().find(|at| at.pid == request.caller.pid);
+        if let Some(dirs) = turned.and_then(|turned| turned.from.take())
+            && walks
+            && !is_active(Mutant::RepeatedInRecall)
+        {
+            self.slots.stand(at, Stage::Parked(Park::Recall(dirs)));
         }
     }
 
@@ -103,15 +121,14 @@ impl Mount<'_> {
             return;
         }
         let request = &slots.body(at).request;
-        if changed_dirs(&request.op) != [None; 2] {
-            turned_back.0.retain(|(pid, _)| *pid != request.caller.pid);
+        if request.op.changed_dirs() != [None; 2] {
+            turned_back.0.retain(|turned| turned.pid != request.caller.pid);
         }
     }
 
     fn is_in_way(&self, now: Instant, body: &Body<'_>) -> bool {
-        let mut dirs = changed_dirs(&body.request.op).into_iter().flatten();
         body.deletes.is_none()
-            && dirs.any(|dir| self.locks.is_recalled(now, &LockName::inode(dir)))
+            && is_recalled(&self.locks, now, &body.request.op.changed_dirs())
             && body.task.ending(&body.request.op, false) == Some(Err(OpError::Interrupted))
             && !self.turned_back.has(body.request.caller.pid)
     }

@@ -39,6 +39,8 @@ pub(super) enum Park {
     Snapshot,
     /// A lock.
     Lock,
+    /// The kernel to have forgotten the names in these directories.
+    Recall([Option<Ino>; 2]),
     /// The end of another operation.
     Busy,
     /// Numbers for inodes.

@@ -875,14 +875,24 @@ fn is_turned_back() -> bool {
     assert_eq!(rig.asked, [(LockName::inode(dir), Mode::Write)]);
     rig.revoke();
     rig.run(5 * STEP);
-    rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
+    let runs = rig.mount.counters().runs;
+    assert!(rig.submit(3, Op::Getattr { ino: dir }));
+    rig.run(STEP);
+    let stays_away = rig.mount.counters().runs == runs;
+    let recall = rig.mount.poll_recall().unwrap();
+    rig.mount.forgotten(rig.now, &recall);
+    rig.run(STEP);
+    assert!(rig.mount.counters().runs > runs, "its walk goes on after the recall");
+    stays_away && rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
 }
 
 #[test]
 fn who_is_in_the_way_of_a_recall_is_turned_back() {
     assert!(is_turned_back());
-    activate(Some(Mutant::StaleNotAnswered));
-    let turned_back = is_turned_back();
-    activate(None);
-    assert!(!turned_back);
+    for mutant in [Mutant::StaleNotAnswered, Mutant::RepeatedInRecall] {
+        activate(Some(mutant));
+        let turned_back = is_turned_back();
+        activate(None);
+        assert!(!turned_back, "{mutant:?}");
+    }
 }

@@ -16,9 +16,9 @@
 //!   lock that covers no reading afterwards is given back when all is forgotten, or when the time
 //!   of the last belief has passed, whichever comes first: a recall that hangs delays the lock, and
 //!   never for ever.
-//! * The time counts twice what was allowed: it begins for the believer when he hears the answer,
-//!   and he may be slow. Once it is known that he has [`heard`](LockClient::heard), it counts once
-//!   and a half.
+//! * The time [counts for more](believed_for) than was allowed: it begins for the believer when he
+//!   hears the answer, and he may be slow. Once it is known that he has
+//!   [`heard`](LockClient::heard), half as much is added.
 //! * Under a lock that is being revoked, or new, or that somebody here waits to write under, only
 //!   attributes may be believed, and [`BRIEF`]ly: hosts that change things in one directory by
 //!   turns have no names to recall, for which they would wait.
@@ -51,6 +51,15 @@ const QUIET: u32 = 10;
 
 /// As short as can be said. The believer may take it for longer, like for some ticks of his clock.
 pub const BRIEF: Duration = Duration::from_nanos(1);
+
+/// So late an answer may be heard.
+pub const LATE: Duration = Duration::from_millis(500);
+
+/// When nobody goes by an answer any more that holds for so long.
+#[must_use]
+pub fn believed_for(valid: Duration) -> Duration {
+    valid.saturating_add(valid.min(LATE))
+}
 
 /// Something the owner is to have forgotten: all that was told under this lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +183,7 @@ impl LockClient<'_> {
     /// the lock.
     pub fn believe(&mut self, now: Instant, name: &LockName) -> Duration {
         let Limits { valid, believed, .. } = self.limits;
-        let time = believed.max(valid.saturating_mul(2));
+        let time = believed.max(believed_for(valid));
         if time.is_zero() || self.is_suspended(now) {
             return Duration::ZERO;
         }
@@ -209,7 +218,7 @@ impl LockClient<'_> {
         if is_active(Mutant::MovedNameKept) {
             return;
         }
-        let until = now.plus(self.limits.valid.saturating_mul(2));
+        let until = now.plus(believed_for(self.limits.valid));
         self.locks[slot as usize].belief.lasting = Told::until(until);
         self.believed_until = self.believed_until.max(until);
         self.relist(slot);
@@ -232,14 +241,14 @@ impl LockClient<'_> {
         Some(Recall { name, number: self.recalled, names, pages: None })
     }
 
-    /// Whoever was told what is recalled has heard it. So its time has begun, and counts once; and
-    /// half of it more, for his clock may be coarse.
+    /// Whoever was told what is recalled has heard it. So its time has begun; a little is added,
+    /// for his clock may be coarse.
     pub fn heard(&mut self, now: Instant, recall: &Recall) {
         let Some(slot) = self.table.find(&recall.name) else { return };
         let told = &mut self.locks[slot as usize].belief.lasting;
         if told.recall == recall.number {
             let valid = self.limits.valid;
-            told.until = told.until.min(now.plus(valid + valid / 2));
+            told.until = told.until.min(now.plus(valid + valid.min(LATE) / 2));
         }
     }
 

@@ -19,7 +19,7 @@ pub struct Limits {
     /// writer's next write comes sooner than a lock can travel.
     pub linger: Duration,
     /// How long somebody may go by what he was told as briefly as can be said, if he isn't made to
-    /// forget it; it counts as twice `valid` at least.
+    /// forget it; at least as long as by what holds for `valid`.
     pub believed: Duration,
     /// How long he is told that names hold: see [`beliefs`](super::beliefs). Zero for not at all.
     pub valid: Duration,

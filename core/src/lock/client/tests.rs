@@ -6,6 +6,7 @@ use super::*;
 use crate::format::{ClientId, Ino};
 use crate::lock::model::{new_client, new_server};
 use crate::lock::server::{self, LockServer};
+use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::activate;
 use crate::node::More;
 use proptest::prelude::*;
