@@ -173,6 +173,10 @@ mutants! {
     PagesWaitInFile,
     /// Requests that wait for a lock leave no slot for writing the pages that it waits for.
     NoSlotForPages,
+    /// A block that was read ahead is used although its file's lock was away since.
+    AheadOutlivesLock,
+    /// It is used although the mount has put zeros there since.
+    AheadOutlivesZeroing,
     /// A kernel goes by a name that it has moved, after the lock of where it is now was given back.
     MovedNameKept,
     /// Who changes names in a directory waits for a lock while names there are to be forgotten.

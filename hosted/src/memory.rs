@@ -23,13 +23,18 @@ const HUGE_PAGE: usize = 2 << 20;
 /// If there is not that much memory.
 pub fn region(bytes: usize) -> io::Result<&'static mut [MaybeUninit<u8>]> {
     const { assert!(REGION_ALIGN <= PAGE_ALIGN) };
+    zeroed(bytes).map(lend)
+}
+
+/// Buys so many bytes that are zero, aligned to a page.
+pub(crate) fn zeroed(bytes: usize) -> io::Result<&'static mut [u8]> {
     // The system aligns what is made of whole huge pages.
     let whole = bytes.max(1).checked_next_multiple_of(HUGE_PAGE).ok_or(ErrorKind::OutOfMemory)?;
     let map = MmapMut::map_anon(whole)?;
-    // Where there are none it is only slower.
-    let _ = map.advise(Advice::HugePage);
+    // Where there are none it is only slower. What is left over takes small ones.
+    let _ = map.advise_range(Advice::HugePage, 0, bytes - bytes % HUGE_PAGE);
     let map = Box::leak(Box::new(map));
-    Ok(&mut lend(map)[..bytes])
+    Ok(&mut map[..bytes])
 }
 
 /// Says that the kernel may need this thread, and those that it starts, to free memory: when they

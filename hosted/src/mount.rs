@@ -42,6 +42,7 @@
 //!
 //! What this module deliberately doesn't know: what an operation does, and who drives the core.
 
+mod ahead;
 mod beliefs;
 mod crew;
 mod data;
@@ -55,6 +56,7 @@ mod options;
 mod pages;
 mod queries;
 mod report;
+mod streams;
 
 pub use data::DataDevice;
 pub use front_end::{Core, CoreHandle, FrontEnd};

@@ -42,6 +42,8 @@
 //!   A mount has pages dropped while it still serves everybody, so nothing is asked that way.
 //! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
 //!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`]: the kernels there keep no pages.
+//! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are set aside for
+//!   them, though all hosts there keep what they have read.
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
 //!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
 //!   though half of the kernels there go by what they were told.
@@ -189,6 +191,9 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::DeathToldAtOnce => (None, Told::Story(stories::BELIEVER_LEAVES)),
         Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
             (None, Told::Story(stories::MAPPED_AND_WRITTEN))
+        }
+        Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
+            (None, Told::Story(stories::KEPT_AND_CHANGED))
         }
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Told::Story(stories::STORED_AND_READ))

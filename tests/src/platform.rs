@@ -9,6 +9,7 @@
 //! * Half of the writes are answered before they are on the disk: they are *behind*. Those go there
 //!   one after the other. Whatever else this machine wants of their blocks comes after them, and so
 //!   does a flush.
+//! * Each block that was read is kept, and stands in for the disk's as long as the mount lets it.
 //!
 //! What this module deliberately doesn't know: what an operation should answer.
 
@@ -25,6 +26,7 @@ use outrider_core::client::op::{
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::Card;
 use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
@@ -72,6 +74,7 @@ struct Piece {
     within: Range<usize>,
     fresh: bool,
     direction: Direction,
+    epochs: Option<Epochs>,
 }
 
 /// A request at work.
@@ -116,6 +119,8 @@ pub struct Platform {
     is_lost: bool,
     /// Requests of the mount that wait for what is behind.
     after: VecDeque<BlockRequest<'static>>,
+    /// Blocks that were read, and not written from here since.
+    kept: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
     ids: u64,
     /// Flushes that are still to fail.
     pub flushes_to_fail: u32,
@@ -153,6 +158,7 @@ impl Platform {
             is_writing: false,
             is_lost: false,
             after: VecDeque::new(),
+            kept: BTreeMap::new(),
             ids: 0,
             flushes_to_fail: 0,
         })
@@ -304,6 +310,10 @@ impl Platform {
                 Answer::Transfer(transfer) => {
                     running.pieces = pieces(&transfer);
                     running.moving = Some(Ok(()));
+                    if transfer.direction == Direction::Write {
+                        let written = running.pieces.iter().filter_map(|piece| piece.blkno);
+                        written.for_each(|blkno| drop(self.kept.remove(&blkno)));
+                    }
                     if transfer.direction == Direction::Write && id.is_multiple_of(2) {
                         for piece in running.pieces.drain(..) {
                             let end = running.moved + piece.within.len();
@@ -447,6 +457,12 @@ impl Platform {
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
+                if let Some(Epochs { since, now }) = piece.epochs.filter(|_| done.result.is_ok()) {
+                    match self.kept.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
+                        Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
+                        None => drop(self.kept.insert(blkno, (now, buffer.0.to_vec()))),
+                    }
+                }
                 running.read.extend_from_slice(&buffer.0[piece.within.clone()]);
                 self.buffers.push(buffer);
             }
@@ -485,8 +501,14 @@ fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
                 Place::Blocks(first) => (Some(BlockNo(first.0 + index)), false),
                 Place::Fresh(first) => (Some(BlockNo(first.0 + index)), true),
             };
-            let direction = transfer.direction;
-            pieces.push_back(Piece { blkno, within: start..start + count, fresh, direction });
+            let (direction, epochs) = (transfer.direction, transfer.epochs);
+            pieces.push_back(Piece {
+                blkno,
+                within: start..start + count,
+                fresh,
+                direction,
+                epochs,
+            });
             from += count as u64;
         }
     }

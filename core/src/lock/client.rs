@@ -55,10 +55,12 @@ use crate::list::{Link, List, NONE};
 use crate::mutant::{Mutant, is_active};
 use beliefs::{Belief, Unrest};
 use core::time::Duration;
+use epochs::Epoch;
 use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod beliefs;
+pub mod epochs;
 mod limits;
 pub mod pages;
 mod talk;
@@ -356,6 +358,8 @@ pub struct LockClient<'m> {
     durable: Seq,
     /// The latest [`Lock::refresh`] given out.
     refresh: u64,
+    /// Older copies hold under no lock.
+    copies_since: Epoch,
     table: Table<'m>,
     locks: &'m mut [Lock],
     /// [`Limits::holds_per_op`] for each operation.
@@ -406,6 +410,7 @@ impl<'m> LockClient<'m> {
             lease_until: Instant(0),
             durable: Seq(0),
             refresh: 0,
+            copies_since: Epoch(0),
             table: Table::carve(arena, locks)?,
             locks: arena.slice(locks, |_| Lock::FREE)?,
             holds: arena.slice(holds, |_| Hold::FREE)?,

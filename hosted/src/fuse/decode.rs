@@ -58,6 +58,8 @@ pub(super) enum Memory {
 pub(super) enum Form {
     /// As the reply says.
     Plain,
+    /// Data that a program wants from the device itself: O_DIRECT.
+    Direct,
     /// A list of directory entries.
     Entries,
     /// Attributes, with the time when the file was made.
@@ -84,7 +86,7 @@ impl Form {
     pub(super) fn closed_aloud(self) -> Form {
         match self {
             Form::File { caching, .. } => Form::File { writes: true, caching },
-            Form::Plain | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
+            Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
         }
     }
 }
@@ -361,10 +363,12 @@ fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Resul
             }
             let (handle, at, len) = (Handle(args.fh), args.offset, args.size);
             // What goes into pages is read for no process in particular.
-            match args.read_flags & wire::READ_LOCKOWNER {
+            let op = match args.read_flags & wire::READ_LOCKOWNER {
                 0 => Op::ReadPages { ino, handle, at, len, stores: false },
                 _ => Op::Read { ino, handle, at, len },
-            }
+            };
+            let form = if args.flags & open::DIRECT != 0 { Form::Direct } else { Form::Plain };
+            return Ok(Message::Operation(op, Memory::None, form));
         }
         opcode::WRITE => {
             let args: wire::WriteIn = parts.record()?;

@@ -140,6 +140,12 @@ impl Replies {
         }
     }
 
+    /// Whether it is a read with O_DIRECT.
+    #[must_use]
+    pub fn is_direct(&self, id: RequestId) -> bool {
+        self.0.in_flight().get(&id.0) == Some(&Form::Direct)
+    }
+
     /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
         if self.0.in_flight().remove(&id.0).is_none() {

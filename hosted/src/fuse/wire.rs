@@ -231,6 +231,7 @@ pub(super) mod open {
     pub(crate) const EXCLUSIVE: u32 = 0o200;
     pub(crate) const TRUNCATE: u32 = 0o1000;
     pub(crate) const APPEND: u32 = 0o2000;
+    pub(crate) const DIRECT: u32 = rustix::fs::OFlags::DIRECT.bits();
     /// O_DSYNC, and a part of O_SYNC.
     pub(crate) const DATA_SYNC: u32 = 0o10000;
     /// The kernel's own: opened by execve(2).

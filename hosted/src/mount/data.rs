@@ -10,14 +10,18 @@
 //!
 //! What this module deliberately doesn't know: which file, and who asked.
 
+use super::ahead::{Ahead, TRACK};
 use crate::behind::Behind;
 use crate::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::fuse::Buffer;
-use outrider_core::client::op::{IO_BYTES_MAX, Place, Stretch};
+use outrider_core::client::op::{IO_BYTES_MAX, Place, Stretch, Transfer};
+use outrider_core::format::extent::Extent;
+use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
-use rustix::io::pwritev;
+use rustix::io::{preadv, pwritev};
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -29,6 +33,7 @@ const BLOCK: usize = BLOCK_BYTES;
 pub struct DataDevice {
     file: File,
     blocks: u64,
+    ahead: Ahead,
     /// What was answered and is still to be written.
     pub(super) behind: Option<Arc<Behind>>,
 }
@@ -54,7 +59,7 @@ impl DataDevice {
     pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?;
-        Ok(DataDevice { file, blocks, behind: None })
+        Ok(DataDevice { file, blocks, ahead: Ahead::new()?, behind: None })
     }
 
     /// Writes are answered before they are made. Whoever else uses the device for this mount
@@ -79,23 +84,65 @@ impl DataDevice {
     /// Writes whole blocks from several places. `false` if not all of them were written.
     pub(super) fn write_parts(&self, block: BlockNo, parts: &[IoSlice<'_>]) -> bool {
         let bytes = parts.iter().map(|part| part.len()).sum();
-        let written = self.offset(block, bytes).map(|at| pwritev(&self.file, parts, at));
-        written == Ok(Ok(bytes))
+        let Ok(at) = self.offset(block, bytes) else { return false };
+        let written = pwritev(&self.file, parts, at);
+        self.ahead.strike_out(block, bytes);
+        written == Ok(bytes)
     }
 
     /// Writes whole blocks, from memory that is aligned.
     fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
-        self.file.write_all_at(bytes, at).map_err(|error| transfer_error(&error))
+        let written = self.file.write_all_at(bytes, at);
+        self.ahead.strike_out(block, bytes.len());
+        written.map_err(|error| transfer_error(&error))
     }
 
-    /// Reads the blocks of these stretches. The memory's first byte is the file's at
-    /// [`block_start`] of `base`, a place at or before the stretches.
+    /// Whether the device has these blocks.
+    pub(super) fn has(&self, extent: &Extent) -> bool {
+        extent.end().0 <= self.blocks
+    }
+
+    /// Reads tracks for who may want them.
+    pub(super) fn read_ahead(&self, tracks: Range<u64>, epochs: Epochs) {
+        let tracks = tracks.start..tracks.end.min(self.blocks / TRACK);
+        self.ahead.fetch(tracks, epochs, |first, parts| {
+            let bytes = parts.iter().map(|part| part.len()).sum();
+            preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)
+        });
+    }
+
+    /// Reads the blocks of these stretches, or takes what was read ahead in these epochs. The
+    /// memory's first byte is the file's at [`block_start`] of `base`, a place at or before the
+    /// stretches.
     pub(super) fn read(
+        &self,
+        stretches: &[Stretch],
+        epochs: Option<Epochs>,
+        base: u64,
+        memory: &mut [u8],
+    ) -> Result<(), IoError> {
+        self.fill(stretches, base, memory, |block, bytes| {
+            let done = epochs.map_or(0, |at| self.ahead.copy(block, bytes, at.since, true));
+            self.read_blocks(block.plus((done / BLOCK) as u64), &mut bytes[done..])
+        })
+    }
+
+    /// The same without waiting; says whether all had been read ahead.
+    pub(super) fn copy(&self, transfer: &Transfer, base: u64, memory: &mut [u8]) -> bool {
+        let copied = self.fill(&transfer.stretches, base, memory, |block, bytes| {
+            let done = transfer.epochs.map(|at| self.ahead.copy(block, bytes, at.since, false));
+            if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
+        });
+        copied.is_ok()
+    }
+
+    fn fill(
         &self,
         stretches: &[Stretch],
         base: u64,
         memory: &mut [u8],
+        read: impl Fn(BlockNo, &mut [u8]) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
         for stretch in stretches {
             let from = block_start(stretch.at).checked_sub(block_start(base));
@@ -103,7 +150,9 @@ impl DataDevice {
             let to = from + stretch.blocks() as usize * BLOCK;
             let bytes = memory.get_mut(from..to).ok_or(IoError::OutOfRange)?;
             match stretch.place {
-                Place::Blocks(block) => self.read_blocks(block, bytes)?,
+                Place::Blocks(block) => {
+                    self.offset(block, to - from).and_then(|_| read(block, bytes))?
+                }
                 Place::Hole | Place::Fresh(_) => bytes.fill(0),
             }
         }
@@ -228,7 +277,7 @@ mod tests {
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
         let mut memory = Buffer::new(20 * BLOCK);
-        device.read(&stretches(kinds, at, len), at, &mut memory).unwrap();
+        device.read(&stretches(kinds, at, len), None, at, &mut memory).unwrap();
         let from = (at - block_start(at)) as usize;
         memory[from..from + len as usize].to_vec()
     }
@@ -279,7 +328,7 @@ mod tests {
         let mut memory = Buffer::new(13 * BLOCK);
         let stretch = Stretch { place: Place::Blocks(BlockNo(20)), ..stretch };
         let hole = Stretch { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
-        device.read(&[stretch, hole], at, &mut memory).unwrap();
+        device.read(&[stretch, hole], None, at, &mut memory).unwrap();
         let (zeros, rest) = memory.split_at(7);
         assert!(zeros.iter().all(|byte| *byte == 0));
         assert!(rest[..10 * BLOCK].iter().all(|byte| *byte == b'x'));
@@ -294,12 +343,12 @@ mod tests {
         let far = [BlockNo(BLOCKS), BlockNo(BLOCKS - 1), BlockNo(u64::MAX)];
         for block in far {
             let stretch = stretch(BLOCK + 1, Place::Blocks(block));
-            assert_eq!(device.read(&[stretch], 0, &mut memory), Err(IoError::OutOfRange));
+            assert_eq!(device.read(&[stretch], None, 0, &mut memory), Err(IoError::OutOfRange));
             let written = device.write(&[stretch], 0, &memory, &mut Bounce::new());
             assert_eq!(written, Err(IoError::OutOfRange));
         }
         let large = stretch(3 * BLOCK, Place::Hole);
-        assert_eq!(device.read(&[large], 0, &mut memory), Err(IoError::OutOfRange));
+        assert_eq!(device.read(&[large], None, 0, &mut memory), Err(IoError::OutOfRange));
         let large = stretch(3 * BLOCK, Place::Fresh(BlockNo(0)));
         let written = device.write(&[large], 0, &memory, &mut Bounce::new());
         assert_eq!(written, Err(IoError::OutOfRange));

@@ -165,12 +165,12 @@ impl<H: CoreHandle> FrontEnd<H> {
     ///
     /// If there are no threads to be had.
     pub fn new(core: H, device: DataDevice) -> io::Result<Arc<FrontEnd<H>>> {
-        let droppers = Crew::new("dropper")?;
+        let (droppers, memory) = (Crew::new("dropper")?, Memory::new()?);
         let front_end = Arc::new_cyclic(|this| FrontEnd {
             this: Weak::clone(this),
             core,
             replies: OnceLock::new(),
-            memory: Memory::new(),
+            memory,
             movers: Movers::new(device),
             queue: Mutex::default(),
             pending: Mutex::default(),

@@ -7,7 +7,9 @@
 //!
 //! What this module deliberately doesn't know: what a piece is used for.
 
+use crate::memory::zeroed;
 use outrider_core::client::op::IO_BYTES_MAX;
+use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// A piece of lent memory. Its start is aligned to a page.
@@ -28,6 +30,11 @@ const CLASSES: [(usize, usize); 4] = [
     (IO_BYTES_MAX as usize + ALIGN, 16),
 ];
 
+/// Buys pieces for as long as the process lives: a core keeps what it was lent.
+pub(super) fn pieces(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
+    Ok(zeroed(bytes * count)?.chunks_mut(bytes).rev().collect())
+}
+
 /// The pieces that nobody uses.
 #[derive(Debug)]
 pub(super) struct Memory {
@@ -36,21 +43,12 @@ pub(super) struct Memory {
 
 impl Memory {
     /// Buys all there will be.
-    pub(super) fn new() -> Memory {
-        let free = CLASSES.map(|(bytes, count)| {
-            // For as long as the process lives: a core keeps what it was lent.
-            let mut rest = Vec::leak(vec![0; bytes * count + ALIGN]);
-            let skip = rest.as_ptr().addr().next_multiple_of(ALIGN) - rest.as_ptr().addr();
-            rest = &mut rest[skip..];
-            let mut pieces = Vec::with_capacity(count);
-            for _ in 0..count {
-                let (piece, behind) = rest.split_at_mut(bytes);
-                pieces.push(piece);
-                rest = behind;
-            }
-            pieces
-        });
-        Memory { free: Mutex::new(free) }
+    pub(super) fn new() -> io::Result<Memory> {
+        let mut free = CLASSES.map(|_| Vec::new());
+        for (class, (bytes, count)) in free.iter_mut().zip(CLASSES) {
+            *class = pieces(bytes, count)?;
+        }
+        Ok(Memory { free: Mutex::new(free) })
     }
 
     fn free(&self) -> MutexGuard<'_, [Vec<Piece>; CLASSES.len()]> {
@@ -93,7 +91,7 @@ mod tests {
 
     #[test]
     fn pieces_are_aligned_and_fit() {
-        let memory = Memory::new();
+        let memory = Memory::new().unwrap();
         for (asked, given) in [(0, 4096), (1, 4096), (4097, 32768), (65536, 65536)] {
             let piece = memory.take(asked).unwrap();
             assert_eq!((piece.len(), piece.as_ptr().addr() % ALIGN), (given, 0));
@@ -110,7 +108,7 @@ mod tests {
 
     #[test]
     fn what_is_gone_is_gone_until_it_comes_back() {
-        let memory = Memory::new();
+        let memory = Memory::new().unwrap();
         let mut taken: Vec<_> = std::iter::from_fn(|| memory.take(1)).collect();
         assert_eq!(taken.len(), CLASSES.iter().map(|(_, count)| count).sum::<usize>());
         assert!(memory.take(0).is_none() && memory.take_within(usize::MAX).is_none());

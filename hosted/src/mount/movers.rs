@@ -17,15 +17,18 @@
 
 use super::data::{Bounce, DataDevice};
 use super::memory::Piece;
+use super::streams::Streams;
 use crate::behind::{Behind, Turn, extents, meet};
 use crate::clock::BootClock;
 use crate::fuse::Buffer;
 use gathering::{Pace, Patch};
 use outrider_core::client::op::{IO_BYTES_MAX, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
+use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{Clock, Instant, IoError};
 use std::collections::VecDeque;
 use std::io::IoSlice;
+use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 mod gathering;
@@ -69,6 +72,8 @@ enum Work {
     Behind(Transfer, Buffer),
     /// The same, of a few blocks in one extent.
     Small(Patch),
+    /// Tracks to be read ahead.
+    Ahead(Range<u64>, Epochs),
 }
 
 impl Waiting {
@@ -76,7 +81,7 @@ impl Waiting {
     fn whole(&self) -> Option<&[u8]> {
         match &self.work {
             Work::Small(patch) => patch.whole(),
-            Work::Asked(_) | Work::Behind(..) => None,
+            Work::Asked(_) | Work::Behind(..) | Work::Ahead(..) => None,
         }
     }
 }
@@ -87,6 +92,8 @@ const SMALL: usize = 64 << 10;
 const OVERTAKEN_MAX: usize = 64;
 /// Writes that are made together.
 const TOGETHER: usize = 64;
+/// Tracks that are read together.
+const TRACKS_TOGETHER: u64 = 16;
 
 /// Whether jobs may begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +117,7 @@ struct Jobs {
     /// A thread will look at what waits.
     is_called: bool,
     pace: Pace,
+    streams: Streams,
     leave: Leave,
     closing: bool,
 }
@@ -169,8 +177,8 @@ impl Movers {
     pub(super) fn new(device: DataDevice) -> Arc<Movers> {
         // Who says nothing of a lease has none.
         let leave = Leave::Until(Instant(u64::MAX));
-        let (waiting, pace) = Default::default();
-        let jobs = Jobs { waiting, is_called: false, pace, leave, closing: false };
+        let (waiting, pace, streams) = Default::default();
+        let jobs = Jobs { waiting, is_called: false, pace, streams, leave, closing: false };
         let movers = Arc::new(Movers { device, jobs: Mutex::new(jobs), work: Condvar::new() });
         if let Some(behind) = &movers.device.behind {
             let movers = Arc::downgrade(&movers);
@@ -192,12 +200,31 @@ impl Movers {
         self.wait_for_thread(Waiting { work: Work::Asked(job), turn, extents });
     }
 
-    /// Reads at once, on the caller's thread. None if that has to wait for something else.
+    /// Has read what is likely to be wanted after this read, unless much waits already.
+    pub(super) fn read_ahead(&self, transfer: &Transfer) {
+        let Some(epochs) = transfer.epochs else { return };
+        for extent in extents(&transfer.stretches).into_iter().filter(|at| self.device.has(at)) {
+            let mut jobs = self.jobs();
+            if jobs.waiting.len() >= OVERTAKEN_MAX {
+                return;
+            }
+            let tracks = jobs.streams.follow(extent, epochs);
+            drop(jobs);
+            for first in tracks.clone().step_by(TRACKS_TOGETHER as usize) {
+                let work = Work::Ahead(first..tracks.end.min(first + TRACKS_TOGETHER), epochs);
+                self.wait_for_thread(Waiting { work, turn: Turn::FIRST, extents: Vec::new() });
+            }
+        }
+    }
+
+    /// Reads at once, on the caller's thread. None if that has to wait for something else, or for
+    /// the device, and it may not.
     pub(super) fn read_now(
         &self,
         transfer: &Transfer,
         base: u64,
         room: &mut Piece,
+        may_wait: impl FnOnce() -> bool,
     ) -> Option<Result<(), IoError>> {
         let turn = self.device.behind.as_ref().map_or(Turn::FIRST, |behind| behind.turn());
         let is_after = |behind: &Arc<Behind>| {
@@ -207,7 +234,11 @@ impl Movers {
         if !may || self.device.behind.as_ref().is_some_and(is_after) {
             return None;
         }
-        Some(self.device.read(&transfer.stretches, base, room))
+        // To copy much takes as long as a read, for which other requests shall not wait.
+        if room.len() <= SMALL && self.device.copy(transfer, base, room) {
+            return Some(Ok(()));
+        }
+        may_wait().then(|| self.device.read(&transfer.stretches, transfer.epochs, base, room))
     }
 
     /// Takes a write that counts as made from now on: the bytes from the `from`th on, or only the
@@ -258,7 +289,7 @@ impl Movers {
         let before = jobs.waiting.len();
         match waiting.work {
             Work::Small(_) if before < TOGETHER => jobs.pace.note_write(before == 0),
-            Work::Small(_) | Work::Behind(..) => jobs.pace.go(),
+            Work::Small(_) | Work::Behind(..) | Work::Ahead(..) => jobs.pace.go(),
             Work::Asked(_) => jobs.pace.hurry(),
         }
         jobs.waiting.push_back(waiting);
@@ -336,12 +367,20 @@ impl Movers {
                     Work::Asked(Job { id, transfer, base, mut data }) => {
                         let result = match &mut data {
                             _ if !may => Err(IoError::Device),
-                            Data::Room(piece) => self.device.read(&transfer.stretches, base, piece),
+                            Data::Room(piece) => {
+                                self.device.read(&transfer.stretches, transfer.epochs, base, piece)
+                            }
                             Data::Bytes(bytes) => {
                                 self.device.write(&transfer.stretches, base, bytes, &mut bounce)
                             }
                         };
                         ended(id, data, result);
+                        continue;
+                    }
+                    Work::Ahead(tracks, epochs) => {
+                        if may {
+                            self.device.read_ahead(tracks, epochs);
+                        }
                         continue;
                     }
                     _ if together => Ok(()),
@@ -377,6 +416,7 @@ mod tests {
     use crate::fuse::Buffer;
     use crate::mount::data::DataDevice;
     use outrider_core::client::op::{Direction, Place, RequestId, Stretch, Transfer};
+    use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BLOCK_BYTES, BlockNo};
     use proptest::bool::weighted;
     use proptest::prelude::*;
@@ -399,7 +439,8 @@ mod tests {
             stretches.push(stretch);
             from = to;
         }
-        Transfer { direction, stretches: stretches.into_iter().collect() }
+        let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
+        Transfer { direction, stretches: stretches.into_iter().collect(), epochs }
     }
 
     #[test]
@@ -411,7 +452,7 @@ mod tests {
         let movers = Movers::new(device.with_behind(Arc::default()));
         let stretch = Stretch { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
         let stretches = [stretch].into_iter().collect();
-        let transfer = Transfer { direction: Direction::Write, stretches };
+        let transfer = Transfer { direction: Direction::Write, stretches, epochs: None };
         assert!(movers.write_behind(&transfer, Buffer::new(4096), 0).is_err());
     }
 
@@ -426,7 +467,7 @@ mod tests {
         ) {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("volume");
-            std::fs::write(&path, vec![0xee; BLOCKS * BLOCK_BYTES]).unwrap();
+            std::fs::write(&path, vec![0xee; 8 * BLOCKS * BLOCK_BYTES]).unwrap();
             let behind = Arc::<Behind>::default();
             let device = DataDevice::open(&path, Access::ReadWrite).unwrap();
             let movers = Movers::new(device.with_behind(Arc::clone(&behind)));
@@ -446,6 +487,7 @@ mod tests {
                         false if len % 2 == 0 => (at % 300 + BLOCK_BYTES - 100, len % 200 + 1),
                         false => (at, len),
                     };
+                    movers.read_ahead(&transfer(Direction::Read, &fresh, at, len));
                     if writes {
                         let bytes = vec![number as u8; len];
                         let transfer = transfer(Direction::Write, &fresh, at, len);

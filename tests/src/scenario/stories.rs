@@ -59,6 +59,7 @@ pub const ALL: &[Story] = &[
     BELIEVER_LEAVES,
     MAPPED_AND_WRITTEN,
     STORED_AND_READ,
+    KEPT_AND_CHANGED,
     CHANGE_DURING_COMMIT,
     READ_WHILE_WRITTEN,
     COPY_MOUNTED,
@@ -360,6 +361,10 @@ pub const MAPPED_AND_WRITTEN: Story =
 /// A file is read into whose pages another host has stored, where all slots are taken.
 pub const STORED_AND_READ: Story =
     Story { name: "a file is read that is stored into elsewhere", tell: pages::stored_and_read };
+
+/// A block that a host has kept is written by another, and then partly zeroed by its own mount.
+pub const KEPT_AND_CHANGED: Story =
+    Story { name: "a block changes that was read ahead", tell: pages::kept_and_changed };
 
 /// A mount changes something while its last transaction is on its way, and others get on.
 pub const CHANGE_DURING_COMMIT: Story =

@@ -21,8 +21,8 @@ use crate::client::op::{
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
-use crate::lock::Mode;
 use crate::lock::client::Class;
+use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -87,7 +87,7 @@ impl Run<'_, '_, '_, '_> {
             }
             from = to;
         }
-        Err(self.move_data(Direction::Read, stretches, start, from))
+        Err(self.move_data(ino, Direction::Read, stretches, start, from))
     }
 
     pub(super) fn read_pages(
@@ -112,7 +112,7 @@ impl Run<'_, '_, '_, '_> {
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
                 let hole = Stretches::from_iter([Stretch { at, len: 1, place: Place::Hole }]);
-                Err(self.move_data(Direction::Read, hole, at, at))
+                Err(self.move_data(ino, Direction::Read, hole, at, at))
             }
             reply => Ok(reply),
         }
@@ -135,13 +135,15 @@ impl Run<'_, '_, '_, '_> {
 
     fn move_data(
         &mut self,
+        ino: Ino,
         direction: Direction,
         stretches: Stretches,
         from: u64,
         to: u64,
     ) -> Stop {
         self.task.moving = Moving::Under((to - from) as u32);
-        self.task.transfer = Some(Transfer { direction, stretches });
+        let epochs = self.cx.locks.epochs(&LockName::inode(ino));
+        self.task.transfer = Some(Transfer { direction, stretches, epochs });
         Stop::Transfer
     }
 
@@ -194,7 +196,7 @@ impl Run<'_, '_, '_, '_> {
                 Moving::No if from >= end => return Ok(()),
                 Moving::No => match self.allocate(ino, handle, from, end) {
                     Ok((stretches, to)) => {
-                        return Err(self.move_data(Direction::Write, stretches, from, to));
+                        return Err(self.move_data(ino, Direction::Write, stretches, from, to));
                     }
                     Err(Stop::Fail(_)) if partly && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),

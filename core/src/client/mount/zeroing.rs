@@ -163,6 +163,7 @@ impl Mount<'_> {
     /// Names the operations whose bytes are zero now, or can't be set to zero.
     pub(super) fn end_zeroing(&mut self) {
         while let Some((at, ok)) = self.zeroing.poll_ended() {
+            self.locks.outdate_copies();
             self.slots.body(at).task.transferred(ok);
             self.slots.stand(at, slots::Stage::Ready);
         }

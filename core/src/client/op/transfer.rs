@@ -1,6 +1,7 @@
 //! Where file data is, and where it goes.
 
 use crate::format::{BLOCK_BYTES, BlockNo};
+use crate::lock::client::epochs::Epochs;
 use heapless::Vec;
 
 /// Most stretches one [`Transfer`] names. What is left is named by the next one.
@@ -13,6 +14,8 @@ pub struct Transfer {
     pub direction: Direction,
     /// Stretches in the order of the file, without gaps.
     pub stretches: Vec<Stretch, STRETCHES_MAX>,
+    /// Which blocks that were read ahead a read may use, if any.
+    pub epochs: Option<Epochs>,
 }
 
 /// Which way data goes.

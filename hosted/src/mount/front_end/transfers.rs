@@ -12,7 +12,7 @@ use outrider_hal::{BLOCK_BYTES, IoError};
 impl<H: CoreHandle> FrontEnd<H> {
     /// Has data moved; what the core says to it, if they are already, or can't be.
     #[must_use]
-    pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
+    pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
         let paging = locked(&self.pending).get(&id).map(|pending| pending.paging);
         if let Some(Paging::InLine(ino)) = paging {
             locked(&self.pages).transfer(ino, id);
@@ -38,8 +38,12 @@ impl<H: CoreHandle> FrontEnd<H> {
                         }
                     }
                     Data::Room(mut room) => {
-                        if self.replies.get().is_some_and(Replies::step_aside)
-                            && let Some(result) = self.movers.read_now(&transfer, base, &mut room)
+                        let replies = self.replies.get();
+                        transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
+                        self.movers.read_ahead(&transfer);
+                        let may_wait = || replies.is_some_and(Replies::step_aside);
+                        if let Some(result) =
+                            self.movers.read_now(&transfer, base, &mut room, may_wait)
                         {
                             return self.moved(id, Some(Data::Room(room)), result);
                         }

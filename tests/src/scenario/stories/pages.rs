@@ -3,7 +3,7 @@
 //!
 //! What this module deliberately doesn't know: how a kernel finds its pages.
 
-use super::calls::{File, begin, begin_with, create, end, open};
+use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
 use crate::check::Violation;
 use crate::platform::Platform;
@@ -12,7 +12,7 @@ use crate::time::{MINUTE, SECOND};
 use crate::trace::HostId;
 use crate::world::World;
 use outrider_core::client::mount::{MountLimits, MountState};
-use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::client::op::{Op, SetAttr, WriteAt};
 use outrider_core::lock::Mode;
 
 const MAPPER: HostId = HostId(1);
@@ -50,6 +50,31 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
     for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
         let data = end(world, host, call)?.data;
         require(world, data == b"new", "what was stored is lost")?;
+    }
+    Ok(())
+}
+
+/// What a host has kept of a block isn't what it reads after a change, here or there.
+pub(super) fn kept_and_changed() -> Result<(), Violation> {
+    let (mut world, mapped, File { ino, handle, .. }) = mapping(25, false)?;
+    let world = &mut world;
+    let reads = |world: &mut World, expected: &[u8]| {
+        let data = call(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 })?.data;
+        require(world, data == expected, "a block was read as it was before")
+    };
+    reads(world, b"old")?;
+    let written = write(world, mapped, WriteAt::Offset(0), b"new");
+    end(world, MAPPER, written)?;
+    reads(world, b"new")?;
+    for size in [1, 3] {
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        let resized = begin(world, OTHER, Op::Setattr { ino, handle: None, set });
+        if size == 1 {
+            run(world, SECOND)?;
+            forget(world, Mode::Null)?;
+        }
+        end(world, OTHER, resized)?;
+        reads(world, &b"n\0\0"[..size as usize])?;
     }
     Ok(())
 }
