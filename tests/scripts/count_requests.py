@@ -42,7 +42,7 @@ with tempfile.TemporaryDirectory() as source:
 run("sleep 1; cd tree; git init -q; git add .; git -c user.name=a -c user.email=a commit -qm a")
 for name, command in [("git status", "git -C tree status"), ("cat", "cat copied/*/*")]:
     # Until nothing is believed any more.
-    time.sleep(1)
+    time.sleep(4)
     count(name, command)
     count("again", command)
 

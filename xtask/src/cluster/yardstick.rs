@@ -24,6 +24,7 @@ use crate::tools::{Failure, Tools, build_program};
 use clap::Parser;
 use figures::Figures;
 use phases::{CHAINS, Chain, Place, Spread, Step};
+use rustix::process::{Resource, getrlimit};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -181,12 +182,15 @@ impl Run<'_> {
             let below = system.below.as_ref().map(|below| below.join(&dir));
             places.push(Place::new(&system.dirs[mount].join(&dir), below, thread)?);
         }
+        // passthrough_hp keeps a descriptor for each file.
+        let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;
+        let most = files / self.threads as u64;
         let before = system.spent()?;
         let done = thread::scope(|scope| {
             let threads: Vec<_> = places
                 .iter_mut()
                 .zip(made)
-                .map(|(place, made)| scope.spawn(|| step.run(place, made, self.time)))
+                .map(|(place, made)| scope.spawn(|| step.run(place, made, most, self.time)))
                 .collect();
             threads
                 .into_iter()

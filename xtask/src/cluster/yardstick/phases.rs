@@ -86,8 +86,10 @@ pub(super) const CHAINS: &[Chain] = &[
         spread: Spread::Directories,
         steps: &[
             step("create", Extent::Grows, create),
-            step("stat", Extent::Repeats, stat),
-            step("stat of a missing name", Extent::Repeats, stat_missing),
+            step("stat, the first", Extent::Once, stat),
+            step("stat, warm", Extent::Repeats, stat),
+            step("missing name, the first", Extent::Once, stat_missing),
+            step("missing name, warm", Extent::Repeats, stat_missing),
             step("open, close", Extent::Repeats, open),
             step("chmod", Extent::Repeats, chmod),
             step("setxattr", Extent::Repeats, setxattr),
@@ -172,18 +174,19 @@ impl Step {
         !self.name.is_empty()
     }
 
-    /// What each thread does; `made` is how many files it has.
+    /// What each thread does; `made` is how many files it has, of `most`.
     pub(super) fn run(
         &self,
         place: &mut Place,
         made: &mut u64,
+        most: u64,
         time: Duration,
     ) -> io::Result<Done> {
         let (before, begun) = (Spent::by_this_thread()?, Instant::now());
         let (act, mut count) = (self.act, 0);
         match self.extent {
             Extent::Grows => {
-                while begun.elapsed() < 2 * time {
+                while begun.elapsed() < 2 * time && *made < most {
                     count += act(place, *made)?;
                     *made += 1;
                 }
