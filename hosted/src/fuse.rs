@@ -57,7 +57,7 @@
 //! | POSIX_LOCKS, FLOCK_LOCKS, unless told otherwise | what a program locks is locked on all hosts |
 //! | ALLOW_IDMAP, if asked for | others can mount it again with other owners. The kernel then says who asks only when something is made |
 //! | AUTO_INVAL_DATA, if files are read through pages | each read(2) needs attributes that hold, so it ends with them when the mount has died |
-//! | not ASYNC_DIO | the parts of one asynchronous append would be under way together, and could be placed in another order |
+//! | ASYNC_DIO | what one thread submits by native AIO or io_uring is under way together, as a virtual machine's disk needs it. The mount keeps the parts of an append in order |
 //! | not WRITEBACK_CACHE | it trusts the size and times it has |
 //!
 //! # Sizes

@@ -94,19 +94,57 @@ def copied():
             assert way(reader) == text
 
 
+def by_aio(fd, writes, room, at):
+    """Reads or writes by native AIO; how many bytes."""
+    numbers = (206, 207, 209, 208) if platform.machine() == "x86_64" else (0, 1, 2, 4)
+    setup, destroy, submit, events = numbers
+    call, long = ctypes.CDLL(None).syscall, ctypes.c_long
+    context, event = long(), (ctypes.c_int64 * 4)()
+    request = struct.pack("16xH2xIQQq16x", writes, fd, ctypes.addressof(room), len(room), at)
+    assert call(setup, 1, ctypes.byref(context)) == 0
+    assert call(submit, context, long(1), ctypes.byref(ctypes.c_char_p(request))) == 1
+    assert call(events, context, long(1), long(1), event, None) == 1
+    call(destroy, context)
+    return event[2]
+
+
 def asynchronous():
     """A read by native AIO gets what another host has appended."""
-    setup, submit, events = (206, 209, 208) if platform.machine() == "x86_64" else (0, 2, 4)
-    call, long = ctypes.CDLL(None).syscall, ctypes.c_long
     paths = make("asynchronous", bytes(PAGE))
     reader = os.open(paths[1], os.O_RDONLY | os.O_DIRECT)
     os.pwrite(os.open(paths[0], os.O_WRONLY), b"more", PAGE)
-    context, room, event = long(), ctypes.create_string_buffer(PAGE), (ctypes.c_int64 * 4)()
-    request = ctypes.c_char_p(struct.pack("20xIQQq16x", reader, ctypes.addressof(room), PAGE, PAGE))
-    assert call(setup, 1, ctypes.byref(context)) == 0
-    assert call(submit, context, long(1), ctypes.byref(request)) == 1
-    assert call(events, context, long(1), long(1), event, None) == 1
-    assert (event[2], room.value) == (4, b"more")
+    room = ctypes.create_string_buffer(PAGE)
+    assert (by_aio(reader, False, room, PAGE), room.value) == (4, b"more")
+
+
+def appended():
+    """The parts of an append by native AIO stay in order, also if pages have to go first."""
+    for _ in rounds():
+        paths, data = make("appended", b"-"), random.randbytes(6 << 20)
+        fd = os.open(paths[1], os.O_RDWR | os.O_APPEND | os.O_DIRECT)
+        with mmap.mmap(fd, 1, mmap.MAP_PRIVATE) as page:
+            assert page[:] == b"-"
+            assert by_aio(fd, True, ctypes.create_string_buffer(data, len(data)), 0) == len(data)
+        os.close(fd)
+        assert content(paths[0]) == b"-" + data
+
+
+def streamed():
+    """Who reads along a file finds what either host has just changed ahead of him."""
+    data = bytearray(random.randbytes(256 * PAGE))
+    files = [os.open(path, os.O_RDWR) for path in make("streamed", data)]
+    for _ in rounds():
+        for at in range(0, len(data) - 9 * PAGE, PAGE):
+            assert os.pread(files[0], PAGE, at) == data[at : at + PAGE]
+            fd, way = random.choice(files), random.randrange(20)
+            ahead = at + random.randrange(8 * PAGE)
+            if way == 0:
+                data[ahead : ahead + 99] = new = random.randbytes(99)
+                os.pwrite(fd, new, ahead)
+            elif way == 1:
+                data[ahead : ahead + 99], punch = bytes(99), 3
+                place = ctypes.c_long(ahead), ctypes.c_long(99)
+                assert ctypes.CDLL(None).fallocate(fd, punch, *place) == 0
 
 
 def mapped():

@@ -49,6 +49,11 @@ fn a_file_ends_behind_what_another_host_has_appended() {
 }
 
 #[test]
+fn what_is_under_way_together_changes_nothing_that_programs_see() {
+    are_right(["cache", "cache"], &["appended", "streamed"]);
+}
+
+#[test]
 fn two_hosts_store_into_one_page_and_lose_nothing() {
     if maps_shared() {
         are_right(["pagecache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);

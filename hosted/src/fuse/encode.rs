@@ -47,7 +47,7 @@ pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body
                 EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
             }
             Form::Plain | Form::Direct | Form::Birth | Form::Ioctl(_) | Form::File { .. } => {
-                body.extend(lent)
+                body.extend(lent);
             }
         },
         Reply::Size(size) => {

@@ -151,7 +151,7 @@ impl DataDevice {
             let bytes = memory.get_mut(from..to).ok_or(IoError::OutOfRange)?;
             match stretch.place {
                 Place::Blocks(block) => {
-                    self.offset(block, to - from).and_then(|_| read(block, bytes))?
+                    self.offset(block, to - from).and_then(|_| read(block, bytes))?;
                 }
                 Place::Hole | Place::Fresh(_) => bytes.fill(0),
             }

@@ -15,6 +15,7 @@
 //!   the kernel drops itself, before it lets that opening return.
 //! * A write and a read of the same pages reach the core in the order in which they came, the
 //!   second when the first has been answered. So no page is there while it is written past.
+//! * So do two appends, which may be parts of one that is asynchronous.
 //! * The kernel locks a page that it asks for, and dropping that page waits for the answer, which
 //!   may wait for the dropping. So a dropping leaves out what is asked for and can't be read before
 //!   its end. When more is asked for, another attempt is made: the first to get through counts.
@@ -96,6 +97,7 @@ enum Act {
 struct Entry {
     id: RequestId,
     act: Act,
+    appends: bool,
     /// Whole pages.
     range: Range<u64>,
     /// Until its turn has come.
@@ -104,7 +106,8 @@ struct Entry {
 
 impl Entry {
     fn excludes(&self, other: &Entry) -> bool {
-        (self.act == Act::Writes) != (other.act == Act::Writes) && meet(&self.range, &other.range)
+        let differs = (self.act == Act::Writes) != (other.act == Act::Writes);
+        (differs && meet(&self.range, &other.range)) || (self.appends && other.appends)
     }
 }
 
@@ -235,7 +238,14 @@ impl Pages {
             }
             _ => (Act::Writes, ALL),
         };
-        file.line.push(Entry { id, act, range: range.clone(), held: Some(Box::new(request)) });
+        let appends = matches!(request.op, Op::Write { at: WriteAt::End, .. });
+        file.line.push(Entry {
+            id,
+            act,
+            appends,
+            range: range.clone(),
+            held: Some(Box::new(request)),
+        });
         let mut next = self.advance(ino);
         if act != Act::Writes {
             let may_hang = |at: &Dropping| at.files.last() == Some(&ino) && meet(&at.range, &range);
@@ -372,7 +382,7 @@ impl Pages {
             if line[at].held.is_none() || line[..at].iter().any(|other| other.excludes(&line[at])) {
                 continue;
             }
-            let Entry { id, act, range, held } = &mut line[at];
+            let Entry { id, act, range, held, .. } = &mut line[at];
             let then = held.take().map(|request| Next::Submit(*id, *request));
             if *act == Act::Writes && self.noted.has(ino) {
                 next.push(self.begin(vec![ino], range.clone(), then));

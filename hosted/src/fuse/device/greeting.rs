@@ -34,6 +34,7 @@ const NEEDED: u64 = init::ATOMIC_O_TRUNC
 /// What is used if the kernel offers it.
 pub(super) const WANTED: u64 = NEEDED
     | init::ASYNC_READ
+    | init::ASYNC_DIO
     | init::EXPORT_SUPPORT
     | init::DO_READDIRPLUS
     | init::READDIRPLUS_AUTO
