@@ -44,6 +44,8 @@ mod neighbours;
 mod ring;
 mod threads;
 
+pub(crate) use ring::open_ring;
+
 /// Requests that may be queued or running.
 const QUEUE: usize = 256;
 

@@ -21,6 +21,21 @@ use std::io::IoSliceMut;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+/// A ring for a device of so many blocks, and what can be read when it has a completion. None where
+/// io_uring is forbidden, as in most containers, or where the kernel would need a thread of its own
+/// to read this file.
+pub(crate) fn open_ring(file: &File, blocks: u64, entries: u32) -> Option<(IoUring, OwnedFd)> {
+    // Behind the end, so that the device isn't asked.
+    let (mut block, at) = (Block::ZERO, (blocks + 1) * BLOCK_BYTES as u64);
+    preadv2(file, &mut [IoSliceMut::new(&mut block.0)], at, ReadWriteFlags::NOWAIT).ok()?;
+    let ring = IoUring::builder().dontfork().build(entries).ok()?;
+    ring.submit().ok()?;
+    // SAFETY: the ring keeps it open.
+    let fd = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) };
+    let readiness = fd.try_clone_to_owned().ok()?;
+    Some((ring, readiness))
+}
+
 /// The ring of one device.
 pub(super) struct Ring {
     ring: IoUring,
@@ -40,17 +55,10 @@ struct Read {
 unsafe impl Send for Read {}
 
 impl Ring {
-    /// For a device of so many blocks. None where io_uring is forbidden, as in most containers, or
-    /// where the kernel would need a thread of its own to read this file.
+    /// For a device of so many blocks, if it can [have one](open_ring).
     pub(super) fn new(file: Arc<File>, blocks: u64) -> Option<Ring> {
-        // Behind the end, so that the device isn't asked.
-        let (mut block, at) = (Block::ZERO, (blocks + 1) * BLOCK_BYTES as u64);
-        preadv2(&file, &mut [IoSliceMut::new(&mut block.0)], at, ReadWriteFlags::NOWAIT).ok()?;
-        let ring = IoUring::builder().dontfork().build(QUEUE as u32).ok()?;
-        ring.submit().ok()?;
-        // SAFETY: the ring keeps it open.
-        let fd = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) };
-        let readiness = Arc::new(fd.try_clone_to_owned().ok()?);
+        let (ring, readiness) = open_ring(&file, blocks, QUEUE as u32)?;
+        let readiness = Arc::new(readiness);
         Some(Ring { ring, readiness, file, under_way: BTreeMap::new(), reads: 0 })
     }
 

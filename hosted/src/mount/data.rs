@@ -31,8 +31,8 @@ const BLOCK: usize = BLOCK_BYTES;
 /// The device, for file data.
 #[derive(Debug)]
 pub struct DataDevice {
-    file: File,
-    blocks: u64,
+    pub(super) file: File,
+    pub(super) blocks: u64,
     ahead: Ahead,
     /// What was answered and is still to be written.
     pub(super) behind: Option<Arc<Behind>>,
@@ -101,6 +101,15 @@ impl DataDevice {
     /// Whether the device has these blocks.
     pub(super) fn has(&self, extent: &Extent) -> bool {
         extent.end().0 <= self.blocks
+    }
+
+    /// Where a transfer's blocks begin and how many bytes they have, if they follow each other.
+    pub(super) fn place(&self, transfer: &Transfer) -> Option<(u64, usize)> {
+        let [stretch @ Stretch { place: Place::Blocks(first), .. }] = transfer.stretches[..] else {
+            return None;
+        };
+        let len = stretch.blocks() as usize * BLOCK;
+        Some((self.offset(first, len).ok()?, len))
     }
 
     /// Reads tracks for who may want them.

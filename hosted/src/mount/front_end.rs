@@ -186,35 +186,42 @@ impl<H: CoreHandle> FrontEnd<H> {
             tally: Tally::default(),
         });
         for index in 0..MOVERS {
-            let mover = Arc::clone(&front_end);
-            let thread = std::thread::Builder::new().name(format!("mover-{index}"));
-            let thread = thread.spawn(move || {
-                mover.movers.run(
-                    |id, data, result| mover.deliver(&mut mover.moved(id, Some(data), result)),
-                    || mover.enter(|core, _| core.note_behind(mover.movers.is_behind())),
+            front_end.spawn(format!("mover-{index}"), |this| {
+                this.movers.run(
+                    |id, data, result| this.deliver(&mut this.moved(id, Some(data), result)),
+                    || this.enter(|core, _| core.note_behind(this.movers.is_behind())),
                 );
             })?;
-            locked(&front_end.threads).push(thread);
         }
+        front_end.spawn("ring".to_owned(), |this| {
+            this.movers
+                .run_ring(|id, data, end| this.deliver(&mut this.moved(id, Some(data), end)));
+        })?;
         for index in 0..FORGETTERS {
-            let forgetter = Arc::clone(&front_end);
-            let thread = std::thread::Builder::new().name(format!("forgetter-{index}"));
-            let thread = thread.spawn(move || {
-                while let Some(recall) = forgetter.beliefs.next(index > 0) {
-                    forgetter.forget(&recall);
+            front_end.spawn(format!("forgetter-{index}"), move |this| {
+                while let Some(recall) = this.beliefs.next(index > 0) {
+                    this.forget(&recall);
                 }
             })?;
-            locked(&front_end.threads).push(thread);
         }
-        let watcher = Arc::clone(&front_end);
-        let thread = std::thread::Builder::new().name("interrupts".to_owned());
-        let thread = thread.spawn(move || {
-            while let Some(ended) = watcher.interrupts.next() {
-                ended.into_iter().for_each(|id| watcher.give_up(id));
+        front_end.spawn("interrupts".to_owned(), |this| {
+            while let Some(ended) = this.interrupts.next() {
+                ended.into_iter().for_each(|id| this.give_up(id));
             }
         })?;
-        locked(&front_end.threads).push(thread);
         Ok(front_end)
+    }
+
+    /// Starts a thread that [`close`](Self::close) waits for.
+    fn spawn(
+        self: &Arc<Self>,
+        name: String,
+        run: impl FnOnce(&Self) + Send + 'static,
+    ) -> io::Result<()> {
+        let this = Arc::clone(self);
+        let thread = std::thread::Builder::new().name(name).spawn(move || run(&this))?;
+        locked(&self.threads).push(thread);
+        Ok(())
     }
 
     /// Says where answers go.

@@ -26,12 +26,14 @@ use outrider_core::client::op::{IO_BYTES_MAX, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{Clock, Instant, IoError};
+use ring::Ring;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 mod gathering;
+mod ring;
 
 /// Data of a request.
 #[derive(Debug)]
@@ -171,15 +173,17 @@ pub(super) struct Movers {
     device: DataDevice,
     jobs: Mutex<Jobs>,
     work: Condvar,
+    ring: Ring,
 }
 
 impl Movers {
     pub(super) fn new(device: DataDevice) -> Arc<Movers> {
         // Who says nothing of a lease has none.
         let leave = Leave::Until(Instant(u64::MAX));
-        let (waiting, pace, streams) = Default::default();
+        let (waiting, pace, streams, ring) = Default::default();
         let jobs = Jobs { waiting, is_called: false, pace, streams, leave, closing: false };
-        let movers = Arc::new(Movers { device, jobs: Mutex::new(jobs), work: Condvar::new() });
+        let movers =
+            Arc::new(Movers { device, jobs: Mutex::new(jobs), work: Condvar::new(), ring });
         if let Some(behind) = &movers.device.behind {
             let movers = Arc::downgrade(&movers);
             behind.hurry_with(move || movers.upgrade().iter().for_each(|movers| movers.hurry()));
@@ -201,7 +205,7 @@ impl Movers {
     }
 
     /// Has read what is likely to be wanted after this read, unless much waits already.
-    pub(super) fn read_ahead(&self, transfer: &Transfer) {
+    fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
         for extent in extents(&transfer.stretches).into_iter().filter(|at| self.device.has(at)) {
             let mut jobs = self.jobs();
@@ -217,28 +221,43 @@ impl Movers {
         }
     }
 
-    /// Reads at once, on the caller's thread. None if that has to wait for something else, or for
-    /// the device, and it may not.
-    pub(super) fn read_now(
+    /// Takes a read, or makes it on the caller's thread: if it was read ahead, or if the caller may
+    /// wait and it isn't one of a crowd of small ones.
+    pub(super) fn read(
         &self,
-        transfer: &Transfer,
-        base: u64,
-        room: &mut Piece,
+        mut job: Job,
+        is_in_crowd: bool,
         may_wait: impl FnOnce() -> bool,
-    ) -> Option<Result<(), IoError>> {
-        let turn = self.device.behind.as_ref().map_or(Turn::FIRST, |behind| behind.turn());
+    ) -> Option<(Data, Result<(), IoError>)> {
+        self.read_ahead(&job.transfer);
+        if let Job { transfer, base, data: Data::Room(room), .. } = &mut job
+            && self.can_begin(transfer)
+        {
+            // To copy much takes as long as a read, for which other requests shall not wait.
+            let is_small = room.len() <= SMALL;
+            if is_small && self.device.copy(transfer, *base, room) {
+                return Some((job.data, Ok(())));
+            }
+            let is_first = transfer.stretches[0].at == *base;
+            let place = self.device.place(transfer).filter(|_| is_in_crowd && is_small && is_first);
+            if let Some((at, len)) = place {
+                job = self.ring.offer(job, at, len)?;
+            } else if may_wait() {
+                let result = self.device.read(&transfer.stretches, transfer.epochs, *base, room);
+                return Some((job.data, result));
+            }
+        }
+        self.start(job);
+        None
+    }
+
+    /// Whether it need not wait for the lease, nor for a write that is behind.
+    fn can_begin(&self, transfer: &Transfer) -> bool {
         let is_after = |behind: &Arc<Behind>| {
-            turn != Turn::FIRST && behind.is_before(turn, &extents(&transfer.stretches))
+            behind.is_there() && behind.is_before(behind.turn(), &extents(&transfer.stretches))
         };
         let may = self.jobs().leave.holds();
-        if !may || self.device.behind.as_ref().is_some_and(is_after) {
-            return None;
-        }
-        // To copy much takes as long as a read, for which other requests shall not wait.
-        if room.len() <= SMALL && self.device.copy(transfer, base, room) {
-            return Some(Ok(()));
-        }
-        may_wait().then(|| self.device.read(&transfer.stretches, transfer.epochs, base, room))
+        may && !self.device.behind.as_ref().is_some_and(is_after)
     }
 
     /// Takes a write that counts as made from now on: the bytes from the `from`th on, or only the
@@ -325,6 +344,7 @@ impl Movers {
 
     /// Lets the threads end when there are no jobs left.
     pub(super) fn close(&self) {
+        self.ring.close();
         self.jobs().closing = true;
         self.work.notify_all();
     }
@@ -350,6 +370,20 @@ impl Movers {
             }
             jobs = self.work.wait(jobs).unwrap_or_else(PoisonError::into_inner);
         }
+    }
+
+    /// What one more thread does. `ended` is told of each of its jobs.
+    pub(super) fn run_ring(&self, ended: impl Fn(RequestId, Data, Result<(), IoError>)) {
+        self.ring.run(&self.device, |Job { id, transfer, base, mut data }, is_whole| {
+            let result = match &mut data {
+                // The plain way brings the rest, or says what is wrong.
+                Data::Room(room) if !is_whole => {
+                    self.device.read(&transfer.stretches, None, base, room)
+                }
+                Data::Room(_) | Data::Bytes(_) => Ok(()),
+            };
+            ended(id, data, result);
+        });
     }
 
     /// What each thread does. `ended` is told of each job, and `caught_up` when no write is behind
@@ -474,6 +508,8 @@ mod tests {
             let (mut file, mut fresh) = (vec![0; BLOCKS * BLOCK_BYTES], [true; BLOCKS]);
             std::thread::scope(|scope| {
                 let (say, hear) = channel();
+                let (ring, told) = (&movers, say.clone());
+                scope.spawn(move || ring.run_ring(|_, data, end| told.send((data, end)).unwrap()));
                 for _ in 0..3 {
                     let (say, movers) = (say.clone(), &movers);
                     scope.spawn(move || {
@@ -510,8 +546,10 @@ mod tests {
                     let transfer = transfer(Direction::Read, &fresh, at, len);
                     let room: &'static mut Buffer = Box::leak(Box::new(room));
                     let data = Data::Room(room);
-                    movers.start(Job { id: RequestId(0), transfer, base: at as u64, data });
-                    let (Data::Room(room), Ok(())) = hear.recv().unwrap() else { panic!() };
+                    let job = Job { id: RequestId(0), transfer, base: at as u64, data };
+                    let read = movers.read(job, number % 3 == 0, || number % 3 == 1);
+                    let read = read.unwrap_or_else(|| hear.recv().unwrap());
+                    let (Data::Room(room), Ok(())) = read else { panic!() };
                     let start = at % BLOCK_BYTES;
                     assert!(room[start..start + len] == file[at..at + len]);
                 }

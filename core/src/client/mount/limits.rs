@@ -92,7 +92,7 @@ impl MountLimits {
                 fills: 32,
                 change: fs::change_needs(),
             },
-            fs::Limits { inodes: 1 << 18, handles: 1 << 16 },
+            fs::Limits { inodes: 1 << 17, handles: 1 << 16 },
             ReaderLimits {
                 fills: 32,
                 frames: 12_288,

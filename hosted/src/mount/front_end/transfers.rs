@@ -9,10 +9,13 @@ use crate::mount::movers::{Data, Job};
 use outrider_core::client::op::{RequestId, Resume, Transfer};
 use outrider_hal::{BLOCK_BYTES, IoError};
 
+/// With so many requests under way a thread for each read costs more than it spares.
+const CROWD: usize = 2;
+
 impl<H: CoreHandle> FrontEnd<H> {
     /// Has data moved; what the core says to it, if they are already, or can't be.
     #[must_use]
-    pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
+    pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
         let paging = locked(&self.pending).get(&id).map(|pending| pending.paging);
         if let Some(Paging::InLine(ino)) = paging {
             locked(&self.pages).transfer(ino, id);
@@ -37,18 +40,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                             Err(bytes) => Data::Bytes(bytes),
                         }
                     }
-                    Data::Room(mut room) => {
-                        let replies = self.replies.get();
-                        transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
-                        self.movers.read_ahead(&transfer);
-                        let may_wait = || replies.is_some_and(Replies::step_aside);
-                        if let Some(result) =
-                            self.movers.read_now(&transfer, base, &mut room, may_wait)
-                        {
-                            return self.moved(id, Some(Data::Room(room)), result);
-                        }
-                        Data::Room(room)
-                    }
+                    data @ Data::Room(_) => return self.read(Job { id, transfer, base, data }),
                 };
                 self.movers.start(Job { id, transfer, base, data });
                 Answers::new()
@@ -57,6 +49,17 @@ impl<H: CoreHandle> FrontEnd<H> {
                 let resume = Resume::Transferred(Err(IoError::Unsupported));
                 self.ask(|core, now| core.resume(now, id, resume)).1
             }
+        }
+    }
+
+    /// The same of a read that has its room.
+    fn read(&self, mut job: Job) -> Answers {
+        let (id, replies) = (job.id, self.replies.get());
+        job.transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
+        let is_in_crowd = replies.is_some_and(|at| at.count_in_flight() >= CROWD);
+        match self.movers.read(job, is_in_crowd, || replies.is_some_and(Replies::step_aside)) {
+            Some((data, result)) => self.moved(id, Some(data), result),
+            None => Answers::new(),
         }
     }
 
