@@ -213,6 +213,10 @@ mutants! {
     FileLockLostQuietly,
     /// A flock is refused at once, although its holder's end may be on its way.
     FileLockRefusedEarly,
+    /// A close ends before the leader has heard that its file locks are gone.
+    CloseUnheard,
+    /// A close waits for a leader who can't be reached to hear that its file locks are gone.
+    CloseAwaitsLostLeader,
     /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
     VacancyBeforeWelcome,
 }

@@ -210,6 +210,8 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::FileLocksLostInYield
         | Mutant::FileLockLostQuietly
         | Mutant::FileLockRefusedEarly
+        | Mutant::CloseUnheard
+        | Mutant::CloseAwaitsLostLeader
         | Mutant::FileLockOutlivesOwner => {
             (None, Told::Core("each_mistake_with_file_locks_is_noticed"))
         }

@@ -117,7 +117,7 @@ fn parts_of_files_are_locked_on_all_hosts() {
 
     // Whoever closes any descriptor of the file has no lock of its parts.
     drop(File::open(a.join("file")).unwrap());
-    until("they have gone", || try_span(&there, libc::F_WRLCK, 0, 0).ok());
+    assert_eq!(try_span(&there, libc::F_WRLCK, 0, 0), Ok(()));
 
     // Not so those of an open file.
     let whole = span(libc::F_WRLCK, 0, 0);
@@ -127,6 +127,37 @@ fn parts_of_files_are_locked_on_all_hosts() {
     assert_eq!(fcntl(&there, FcntlArg::F_OFD_SETLK(&whole)), Err(Errno::EAGAIN));
     drop(here);
     until("it has gone", || fcntl(&there, FcntlArg::F_OFD_SETLK(&whole)).ok());
+    drop(there);
+    mounts.into_iter().for_each(Mount::stop);
+    server.stop();
+}
+
+#[test]
+fn a_close_ends_when_its_locks_are_free_on_all_hosts() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mounts, [a, b]) = two(&volume);
+    let there = open(&b, "file");
+    // So the leader decides.
+    try_span(&there, libc::F_WRLCK, 1, 1).unwrap();
+    for round in 0..500 {
+        let here = open(&a, "file");
+        try_span(&here, libc::F_WRLCK, 0, 1).unwrap();
+        drop(here);
+        assert_eq!(try_span(&there, libc::F_WRLCK, 0, 1), Ok(()), "round {round}");
+        try_span(&there, libc::F_UNLCK, 0, 1).unwrap();
+    }
+
+    // A leader that is silent is waited for, but no longer than the lease lasts.
+    let here = open(&a, "file");
+    try_span(&here, libc::F_WRLCK, 0, 1).unwrap();
+    server.signal(Signal::STOP);
+    let closing = thread::spawn(move || nix::unistd::close(here));
+    until("the close has ended", || closing.is_finished().then_some(()));
+    assert_eq!(closing.join().unwrap(), Ok(()));
+    server.kill();
+    let mut server = volume.serve();
+    assert_eq!(try_span(&there, libc::F_WRLCK, 0, 1), Ok(()));
     drop(there);
     mounts.into_iter().for_each(Mount::stop);
     server.stop();

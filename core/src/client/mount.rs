@@ -298,13 +298,17 @@ impl<'m> Mount<'m> {
             Op::Release { ino, handle } => Some((ino, handle)),
             _ => None,
         };
-        let asks = matches!(request.op, Op::Statfs);
+        let park = match request.op {
+            Op::Statfs => Some(Park::Statfs),
+            Op::Flush { ino, .. } => self.file_locks.closing(ino).map(Park::Closing),
+            _ => None,
+        };
         let at = self.slots.begin(id, self.frees_pages(&request.op), request)?;
         if let Some((ino, handle)) = closed {
             self.file_locks.release(ino, handle.0);
         }
-        if asks {
-            self.slots.stand(at, Stage::Parked(Park::Statfs));
+        if let Some(park) = park {
+            self.slots.stand(at, Stage::Parked(park));
         }
         Ok(())
     }

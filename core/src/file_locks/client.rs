@@ -44,6 +44,14 @@ pub const DOUBT: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AskId(pub u64);
 
+/// What a close(2) waits for: that the leader hears what was given up of a file until then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Closing {
+    ino: Ino,
+    /// The last request before it.
+    number: u64,
+}
+
 /// Messages for the leader.
 pub type Batch = Vec<Message<Ask>, FILE_LOCKS_MAX>;
 
@@ -282,6 +290,28 @@ impl<'m> FileLockClient<'m> {
     pub fn close(&mut self, ino: Ino, owner: u64) {
         let owner = Owner { client: ClientId(0), id: owner };
         self.end(File { ino, family: Family::Ranges }, owner);
+    }
+
+    /// What a [`close`](Self::close) that has just happened has to wait for. Nothing, where the
+    /// mount decides alone.
+    #[must_use]
+    pub fn closing(&self, ino: Ino) -> Option<Closing> {
+        let closing = Closing { ino, number: self.number };
+        (!self.is_heard(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
+    }
+
+    /// Whether it waits no longer: the leader has heard, or can't be reached.
+    #[must_use]
+    pub fn has_closed(&self, closing: Closing, is_up: bool) -> bool {
+        self.is_heard(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
+    }
+
+    fn is_heard(&self, Closing { ino, number }: Closing) -> bool {
+        !self.asked.iter().any(|asked| {
+            (asked.want, asked.lock.file) == (Want::Give, File { ino, family: Family::Ranges })
+                && asked.number <= number
+                && !matches!(asked.stage, Stage::Over(_))
+        })
     }
 
     /// An open file is gone, and what was locked through it.

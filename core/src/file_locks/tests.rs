@@ -332,6 +332,22 @@ impl World {
         Ok(())
     }
 
+    /// The lock's owner begins to try for it.
+    fn try_lock(&mut self, at: usize, lock: FileLock) {
+        self.ids += 1;
+        self.mounts[at].locks.begin(AskId(self.ids), Want::Try, &lock).unwrap();
+        self.mounts[at].calls.insert(lock.owner.id, Call { id: self.ids, want: Want::Try, lock });
+    }
+
+    /// All that is on its way arrives, and no time goes by.
+    fn settle(&mut self) {
+        for at in (0..MOUNTS).cycle().take(20 * MOUNTS) {
+            self.greet(at);
+            self.work(at).and_then(|()| self.lead(at)).unwrap();
+            self.hear(at);
+        }
+    }
+
     /// Everybody ends as soon as he can, which he must be able to.
     fn go_home(&mut self) -> Result<(), String> {
         if self.is_old {
@@ -393,26 +409,18 @@ fn nobody_waits_for_ever_although_some_leaders_know_no_file_locks() {
 /// a little later; or while he lives.
 fn has_flock_after(holder_ended: bool) -> bool {
     let mut world = World::new(0, false);
-    let settle = |world: &mut World| {
-        for at in (0..MOUNTS).cycle().take(20 * MOUNTS) {
-            world.greet(at);
-            world.work(at).and_then(|()| world.lead(at)).unwrap();
-            world.hear(at);
-        }
-    };
     let file = file_of(0, &mut world.dice);
     let lock = FileLock { file, kind: Kind::Exclusive, handle: 10, ..FileLock::NONE };
     for at in [0, 1] {
-        world.mounts[at].locks.begin(AskId(1), Want::Try, &lock).unwrap();
-        world.mounts[at].calls.insert(0, Call { id: 1, want: Want::Try, lock });
-        settle(&mut world);
+        world.try_lock(at, lock);
+        world.settle();
     }
     if holder_ended {
         world.end(0, 0);
-        settle(&mut world);
+        world.settle();
     }
     world.now = world.now.plus(DOUBT);
-    settle(&mut world);
+    world.settle();
     assert!(world.mounts[1].calls.is_empty(), "it is answered");
     world.mounts[1].locks.held().next().is_some()
 }
@@ -421,6 +429,48 @@ fn has_flock_after(holder_ended: bool) -> bool {
 fn a_flock_is_refused_for_a_holder_who_lives_and_not_for_one_whose_end_is_on_its_way() {
     assert!(has_flock_after(true));
     assert!(!has_flock_after(false));
+}
+
+const RANGES: File = File { ino: Ino(1), family: Family::Ranges };
+
+/// An exclusive lock of one byte, by fcntl through this open file.
+fn byte(at: u64, handle: u64) -> FileLock {
+    let span = Span { first: at, last: at };
+    FileLock { file: RANGES, kind: Kind::Exclusive, span, handle, ..FileLock::NONE }
+}
+
+/// So many mounts have locked the byte of their number, each through its open file 10.
+fn locked_by(mounts: usize) -> World {
+    let mut world = World::new(0, false);
+    for at in 0..mounts {
+        world.try_lock(at, byte(at as u64, 10));
+        world.settle();
+    }
+    world
+}
+
+/// Whether a close waits until the leader has heard of it, as long as there is one.
+fn close_awaits_leader() -> bool {
+    let mut world = locked_by(2);
+    world.mounts[0].locks.close(RANGES.ino, 0);
+    let Some(closing) = world.mounts[0].locks.closing(RANGES.ino) else { return false };
+    world.work(0).unwrap();
+    let locks = &world.mounts[0].locks;
+    assert_eq!(locks.closing(Ino(2)), None, "other files are closed at once");
+    let waits = !locks.has_closed(closing, true) && locks.has_closed(closing, false);
+    world.settle();
+    assert_eq!(world.leader.held().count(), 1);
+    // What is given up later doesn't keep it.
+    world.mounts[0].locks.begin(AskId(9), Want::Give, &byte(5, 11)).unwrap();
+    waits && world.mounts[0].locks.has_closed(closing, true)
+}
+
+#[test]
+fn a_close_waits_for_the_leader_unless_there_is_none_or_the_mount_decides_alone() {
+    assert!(close_awaits_leader());
+    let alone = &mut locked_by(1).mounts[0].locks;
+    alone.close(RANGES.ino, 0);
+    assert!(alone.closing(RANGES.ino).is_none() && alone.is_idle());
 }
 
 #[test]
@@ -432,9 +482,13 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
         Mutant::FileLockRefusedEarly,
+        Mutant::CloseUnheard,
+        Mutant::CloseAwaitsLostLeader,
     ] {
         activate(Some(mutant));
-        let noticed = (0..200).any(|seed| run(seed, false).is_err()) || !has_flock_after(true);
+        let noticed = (0..200).any(|seed| run(seed, false).is_err())
+            || !has_flock_after(true)
+            || !close_awaits_leader();
         activate(None);
         assert!(noticed, "{mutant:?}");
     }

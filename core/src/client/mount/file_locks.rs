@@ -4,11 +4,14 @@
 //!
 //! * A lock is given to a program under the lease only. Past it a request waits, or is given up.
 //! * A request takes no slot: who waits for a lock is in nobody's way.
+//! * A close ends when its process's locks are free on all hosts; or with the connection or the
+//!   lease, if one of these ends before.
 //! * When the mount has lost what its programs had locked, it has ended: every request of theirs
 //!   fails, and so does each later one.
 //!
 //! What this module deliberately doesn't know: who may have which lock.
 
+use super::slots::{Park, Say, Stage};
 use super::{Life, Mount};
 use crate::client::op::{OpError, Reply, RequestId};
 use crate::file_locks::client::{AskId, FileLockClient, NoPlace, Outcome, Violation, Want};
@@ -39,11 +42,15 @@ impl Mount<'_> {
 
     /// A signal has come for who waits for a lock: the answer comes soon.
     pub(super) fn cancel_file_lock(&mut self, id: RequestId) {
-        let is_up = self.way.session.is_up() && !self.suspended;
-        self.file_locks.cancel(AskId(id.0), is_up);
+        self.file_locks.cancel(AskId(id.0), self.reaches_leader());
+    }
+
+    fn reaches_leader(&self) -> bool {
+        self.way.session.is_up() && !self.suspended
     }
 
     /// A process has closed a descriptor of a file: what it had locked of it by fcntl(2) is free.
+    /// The [`Flush`](crate::client::op::Op::Flush) that follows waits until the leader has heard.
     /// What was locked through an open file goes with that, by its
     /// [`Release`](crate::client::op::Op::Release).
     pub fn close_file_locks(&mut self, ino: Ino, owner: u64) {
@@ -83,17 +90,32 @@ impl Mount<'_> {
         self.file_locks.handle_leader(self.way.session.has(FEATURE_FILE_LOCKS));
     }
 
-    /// Decides what the mount can decide alone.
+    /// Decides what the mount can decide alone, and lets closes end.
     pub(super) fn step_file_locks(&mut self, now: Instant) {
-        if self.file_locks.is_idle() {
-            return;
+        if !self.file_locks.is_idle() {
+            self.file_locks.handle_time(now);
+            if !self.way.session.is_up() {
+                self.file_locks.disconnected();
+            }
+            if self.may_submit() {
+                self.file_locks.step();
+            }
         }
-        self.file_locks.handle_time(now);
-        if !self.way.session.is_up() {
-            self.file_locks.disconnected();
-        }
-        if self.may_submit() {
-            self.file_locks.step();
+        self.step_closes();
+    }
+
+    fn step_closes(&mut self) {
+        while let Some(at) = self.slots.oldest(|stage| {
+            matches!(stage, Stage::Parked(Park::Closing(closing))
+                if self.file_locks.has_closed(*closing, self.reaches_leader()))
+        }) {
+            if self.suspended && !self.has_ended() {
+                // It would wait for the next lease, and has nothing to tell that rests on one.
+                self.slots.body(at).unleased = true;
+                self.say(at, Say::Done(Ok(Reply::Empty)));
+            } else {
+                self.slots.stand(at, Stage::Ready);
+            }
         }
     }
 

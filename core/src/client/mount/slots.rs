@@ -22,6 +22,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::Task;
 use crate::client::items::{Key, Range};
 use crate::client::op::{self, Caller, Op, OpError, Reply, Request, Stretch, Transfer, Valid};
+use crate::file_locks::client::Closing;
 use crate::format::Ino;
 use crate::format::item::Time;
 use outrider_hal::Instant;
@@ -39,6 +40,8 @@ pub(super) enum Park {
     Snapshot,
     /// A lock.
     Lock,
+    /// The leader to hear that locks of a file have ended with a close.
+    Closing(Closing),
     /// The end of another operation.
     Busy,
     /// Numbers for inodes.
