@@ -213,6 +213,8 @@ mutants! {
     FileLockLostQuietly,
     /// A flock is refused at once, although its holder's end may be on its way.
     FileLockRefusedEarly,
+    /// The end of an open file takes what its owner has locked through another since.
+    ReleaseEndsLaterLocks,
     /// A close ends before the leader has heard that its file locks are gone.
     CloseUnheard,
     /// A close waits for a leader who can't be reached to hear that its file locks are gone.

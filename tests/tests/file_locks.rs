@@ -164,6 +164,27 @@ fn a_close_ends_when_its_locks_are_free_on_all_hosts() {
 }
 
 #[test]
+fn a_child_that_ends_takes_no_lock_from_its_parent() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mounts, [a, b]) = two(&volume);
+    let there = open(&b, "file");
+    // Opened for reading before the mount's first lock: the kernel tells of its end only.
+    let first = File::open(a.join("file")).unwrap();
+    try_span(&first, libc::F_RDLCK, 0, 1).unwrap();
+    let mut child = Command::new("sleep").arg("60").stdin(first).spawn().unwrap();
+    let second = open(&a, "file");
+    try_span(&second, libc::F_WRLCK, 10, 1).unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
+    until("the first has gone", || try_span(&there, libc::F_WRLCK, 0, 1).ok());
+    assert_eq!(try_span(&there, libc::F_WRLCK, 10, 1), Err(Errno::EAGAIN));
+    drop((second, there));
+    mounts.into_iter().for_each(Mount::stop);
+    server.stop();
+}
+
+#[test]
 fn who_would_wait_for_himself_is_told() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();

@@ -154,6 +154,12 @@ impl Asked {
             && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
     }
 
+    /// The lock that a program is in a call for, and may still get.
+    fn wanted(&self) -> Option<FileLock> {
+        let is_open = self.id.is_some() && !matches!(self.stage, Stage::Over(_));
+        (is_open && matches!(self.want, Want::Try | Want::Wait)).then_some(self.lock)
+    }
+
     /// How it ends.
     fn ends(&self, outcome: Outcome) -> Stage {
         match (outcome, self.is_weakened) {
@@ -323,21 +329,44 @@ impl<'m> FileLockClient<'m> {
             let file = File { ino, family };
             loop {
                 let found = self.held.of(file).find(|held| held.handle == handle);
-                let Some(owner) = found.map(|held| held.owner) else { break };
-                self.end(file, owner);
+                let Some(held) = found.copied() else { break };
+                self.release_lock(&held);
             }
+        }
+    }
+
+    /// The open file of a lock is gone. That may be said long after its owner has closed it, and
+    /// what he has locked through another since stays his.
+    fn release_lock(&mut self, lock: &FileLock) {
+        let is_later = |other: &FileLock| {
+            (other.file, other.owner) == (lock.file, lock.owner)
+                && other.handle != lock.handle
+                && !is_active(Mutant::ReleaseEndsLaterLocks)
+        };
+        let wanted = || self.asked.iter().filter_map(Asked::wanted).filter(is_later);
+        if let Some(heir) = wanted().find(|wanted| wanted.span.touches(lock.span)) {
+            // The leader may have made one lock of the two by now.
+            let taken = self.held.take(&FileLock { handle: heir.handle, ..*lock });
+            assert!(taken.is_ok(), "it takes its own place");
+        } else if wanted().next().is_some() || self.held.of(lock.file).any(is_later) {
+            self.give_unasked(lock);
+        } else {
+            self.end(lock.file, lock.owner);
         }
     }
 
     /// An owner has no locks of a file any more.
     fn end(&mut self, file: File, owner: Owner) {
-        if !self.held.has(file, owner, Span::ALL) {
-            return;
+        if self.held.has(file, owner, Span::ALL) {
+            self.give_unasked(&FileLock { file, owner, span: Span::ALL, ..FileLock::NONE });
         }
-        let all = FileLock { file, owner, span: Span::ALL, ..FileLock::NONE };
-        self.give(&all);
-        if !self.decides(file) {
-            let asked = self.ask(None, Want::Give, &all, Stage::New);
+    }
+
+    /// Gives up whole locks, at least one, for a program that expects no answer.
+    fn give_unasked(&mut self, lock: &FileLock) {
+        self.give(lock);
+        if !self.decides(lock.file) {
+            let asked = self.ask(None, Want::Give, lock, Stage::New);
             assert!(asked.is_ok(), "a lock less makes room for a request more");
         }
     }

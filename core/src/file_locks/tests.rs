@@ -473,6 +473,32 @@ fn a_close_waits_for_the_leader_unless_there_is_none_or_the_mount_decides_alone(
     assert!(alone.closing(RANGES.ino).is_none() && alone.is_idle());
 }
 
+/// Whether a process has just the byte that it locks through a second open file, when the end of
+/// its first is told after the answer, or before; and nothing after the end of both.
+fn keeps_later_lock() -> bool {
+    let cases = [(0, false), (0, true), (4, false), (4, true)];
+    let keeps = |mounts: usize, (at, is_answered): (u64, bool)| {
+        let mut world = locked_by(mounts);
+        world.try_lock(0, byte(at, 11));
+        if is_answered {
+            world.settle();
+        }
+        world.mounts[0].locks.release(RANGES.ino, 10);
+        world.settle();
+        let keeps = world.mounts[0].locks.held().eq([&byte(at, 11)])
+            && world.leader.held().count() == 2 * (mounts - 1);
+        world.mounts[0].locks.release(RANGES.ino, 11);
+        world.settle();
+        keeps && world.leader.held().count() == mounts - 1
+    };
+    cases.into_iter().all(|case| keeps(1, case) && keeps(2, case))
+}
+
+#[test]
+fn the_end_of_an_open_file_leaves_what_was_locked_through_another() {
+    assert!(keeps_later_lock());
+}
+
 #[test]
 fn each_mistake_with_file_locks_is_noticed() {
     for mutant in [
@@ -482,13 +508,15 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
         Mutant::FileLockRefusedEarly,
+        Mutant::ReleaseEndsLaterLocks,
         Mutant::CloseUnheard,
         Mutant::CloseAwaitsLostLeader,
     ] {
         activate(Some(mutant));
         let noticed = (0..200).any(|seed| run(seed, false).is_err())
             || !has_flock_after(true)
-            || !close_awaits_leader();
+            || !close_awaits_leader()
+            || !keeps_later_lock();
         activate(None);
         assert!(noticed, "{mutant:?}");
     }
