@@ -213,6 +213,8 @@ mutants! {
     FileLockLostQuietly,
     /// A flock is refused at once, although its holder's end may be on its way.
     FileLockRefusedEarly,
+    /// A leader that is asked who has locked a file doesn't ask the mount that decides about it.
+    HoldersUnasked,
     /// The end of an open file takes what its owner has locked through another since.
     ReleaseEndsLaterLocks,
     /// A close ends before the leader has heard that its file locks are gone.

@@ -75,7 +75,9 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
-use crate::format::wire::greeting::{FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_ONE_DEVICE};
+use crate::format::wire::greeting::{
+    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_ONE_DEVICE,
+};
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
 use core::time::Duration;
@@ -122,7 +124,7 @@ impl Cluster {
             key,
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
-            features: FEATURE_ONE_DEVICE | FEATURE_CARDS | FEATURE_FILE_LOCKS,
+            features: FEATURE_ONE_DEVICE | FEATURE_CARDS | FEATURE_FILE_LOCKS | FEATURE_HOLDERS,
             features_required: 0,
             server: Incarnation([0; 16]),
         }

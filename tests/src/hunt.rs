@@ -210,6 +210,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::FileLocksLostInYield
         | Mutant::FileLockLostQuietly
         | Mutant::FileLockRefusedEarly
+        | Mutant::HoldersUnasked
         | Mutant::ReleaseEndsLaterLocks
         | Mutant::CloseUnheard
         | Mutant::CloseAwaitsLostLeader

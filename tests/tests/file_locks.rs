@@ -11,6 +11,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{self, c_int, flock as Lock};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -268,6 +269,48 @@ fn who_holds_a_lock_is_shown_on_his_host() {
     drop(files);
     one.stop();
     two.stop();
+    server.stop();
+}
+
+#[test]
+fn host_and_process_of_who_holds_a_lock_or_waits_are_shown_on_every_host() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mounts, [a, b]) = two(&volume);
+    let run = |path: &Path, more: &[&str]| {
+        Command::new(program()).args(["locks", "--holders"]).args(more).arg(path).output().unwrap()
+    };
+    let text = || String::from_utf8(run(&b.join("file"), &[]).stdout).unwrap();
+    let holders = |at: &Path| -> Vec<Value> {
+        let told: Value =
+            serde_json::from_slice(&run(&at.join("file"), &["--json"]).stdout).unwrap();
+        let fields = ["state", "mounted_at", "pid", "call", "kind", "first", "last"];
+        let holders = told["holders"].as_array().unwrap().iter();
+        holders.map(|holder| json!(fields.map(|field| &holder[field]))).collect()
+    };
+    let (here, pid) = (open(&a, "file"), std::process::id());
+    assert_eq!((text(), holders(&b)), (String::new(), vec![]));
+    assert!(String::from_utf8(run(&b, &[]).stderr).unwrap().contains("no regular file"));
+
+    // Their mount decides alone, and they are more than one answer has room for.
+    assert!(try_whole(&here, FlockOperation::NonBlockingLockShared));
+    let mut expected = vec![json!(["holds", a, pid, "flock", "shared", 0, null])];
+    for first in (0..400).step_by(10) {
+        try_span(&here, libc::F_WRLCK, first, 5).unwrap();
+        expected.push(json!(["holds", a, pid, "fcntl", "exclusive", first, first + 4]));
+    }
+    assert_eq!(holders(&b), expected);
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    let words = text().split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains(&format!("holds {} {pid} flock shared 0 -", host.trim())), "{words}");
+
+    let mut waiter = Command::new("flock").arg(b.join("file")).arg("true").spawn().unwrap();
+    expected.push(json!(["waits", b, waiter.id(), "flock", "exclusive", 0, null]));
+    until("he waits", || (holders(&a) == expected).then_some(()));
+    drop(here);
+    assert!(waiter.wait().unwrap().success());
+    until("nobody is left", || holders(&a).is_empty().then_some(()));
+    mounts.into_iter().for_each(Mount::stop);
     server.stop();
 }
 

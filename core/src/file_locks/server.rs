@@ -79,6 +79,9 @@ struct Wait {
 const SHARED_FILES: usize = 256;
 const SHARED_TIMES: u8 = 16;
 
+/// Whose requests those are that only have a mount yield, for a report. No mount has this number.
+const INQUIRER: ClientId = FileLock::NONE.owner.client;
+
 /// The file locks of one term.
 pub struct FileLockServer<'m> {
     /// Mounts have still to say what they hold.
@@ -166,6 +169,7 @@ impl<'m> FileLockServer<'m> {
 
     /// The next thing to tell a mount unasked.
     pub fn poll_message(&mut self, client: ClientId) -> Option<Message<Tell>> {
+        self.waits.retain(|wait| wait.verdict.is_none() || wait.lock.owner.client != INQUIRER);
         for at in 0..self.waits.len() {
             let Wait { request, lock, verdict, .. } = self.waits[at];
             match verdict {
@@ -196,6 +200,42 @@ impl<'m> FileLockServer<'m> {
     /// What it knows to be held.
     pub fn held(&self) -> impl Iterator<Item = &FileLock> {
         self.held.all()
+    }
+
+    /// Somebody wants to know all [`holders`](Self::holders) of an inode: a mount that decides about
+    /// it alone is to yield.
+    pub fn inquire(&mut self, ino: Ino) {
+        for file in [Family::Whole, Family::Ranges].map(|family| File { ino, family }) {
+            let is_awaited = self.waits.iter().any(|wait| wait.lock.file == file);
+            if self.alone_at(file).is_none() || is_awaited || is_active(Mutant::HoldersUnasked) {
+                continue;
+            }
+            // However busy the mount is, it shall not have the file back before the next question.
+            self.shared[shared_at(file)] = u8::MAX;
+            let lock = FileLock { file, ..FileLock::NONE };
+            let wait = Wait { what: Ask::Test, request: 0, lock, verdict: None, is_marked: false };
+            // Without room, the mount is all that can be told.
+            let _ = self.waits.push(wait);
+        }
+    }
+
+    /// What is known of an inode's locks, but for the first so many: which mounts decide `Alone`,
+    /// what is `Held`, and who has asked to `Wait`, in the order of coming. `Reported` is the end.
+    pub fn holders(&self, ino: Ino, skip: usize) -> impl Iterator<Item = Message<Ask>> {
+        let alone = self.alone.of(ino).map(|(_, &Alone { file, client, .. })| {
+            (Ask::Alone, FileLock { file, owner: Owner { client, id: 0 }, ..FileLock::NONE })
+        });
+        let files = [Family::Whole, Family::Ranges].map(|family| File { ino, family });
+        let held = files.into_iter().flat_map(|file| self.held.of(file));
+        let waits = self.waits.iter().filter(move |wait| {
+            wait.lock.file.ino == ino && wait.what == Ask::Wait && wait.verdict.is_none()
+        });
+        alone
+            .chain(held.map(|lock| (Ask::Held, *lock)))
+            .chain(waits.map(|wait| (Ask::Wait, wait.lock)))
+            .skip(skip)
+            .chain([(Ask::Reported, FileLock::NONE)])
+            .map(|(what, lock)| Message { what, request: 0, lock })
     }
 
     fn alone_at(&self, file: File) -> Option<u32> {

@@ -323,6 +323,9 @@ impl World {
                 let owner = self.dice.below(OWNERS);
                 self.end(at, owner);
             }
+            12 if !self.leader.is_recovering() => {
+                self.leader.inquire(Ino(1 + self.dice.below(FILES)));
+            }
             12..30 => self.call(at),
             30..40 => self.greet(at),
             40..60 => self.work(at)?,
@@ -499,6 +502,24 @@ fn the_end_of_an_open_file_leaves_what_was_locked_through_another() {
     assert!(keeps_later_lock());
 }
 
+/// Whether the leader gets to know the holder of a file about which a mount has decided alone.
+fn learns_holder() -> bool {
+    let mut world = locked_by(1);
+    let known = |world: &World, skip| -> Vec<_> {
+        world.leader.holders(RANGES.ino, skip).map(|it| (it.what, it.lock.owner.client.0)).collect()
+    };
+    assert_eq!(known(&world, 0), [(Ask::Alone, 1), (Ask::Reported, 0)]);
+    assert_eq!(known(&world, usize::MAX), [(Ask::Reported, 0)]);
+    world.leader.inquire(RANGES.ino);
+    world.settle();
+    known(&world, 0) == [(Ask::Held, 1), (Ask::Reported, 0)] && !world.leader.has_waits()
+}
+
+#[test]
+fn a_leader_that_is_asked_for_holders_asks_the_mount_that_decides_alone() {
+    assert!(learns_holder());
+}
+
 #[test]
 fn each_mistake_with_file_locks_is_noticed() {
     for mutant in [
@@ -508,6 +529,7 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
         Mutant::FileLockRefusedEarly,
+        Mutant::HoldersUnasked,
         Mutant::ReleaseEndsLaterLocks,
         Mutant::CloseUnheard,
         Mutant::CloseAwaitsLostLeader,
@@ -516,7 +538,8 @@ fn each_mistake_with_file_locks_is_noticed() {
         let noticed = (0..200).any(|seed| run(seed, false).is_err())
             || !has_flock_after(true)
             || !close_awaits_leader()
-            || !keeps_later_lock();
+            || !keeps_later_lock()
+            || !learns_holder();
         activate(None);
         assert!(noticed, "{mutant:?}");
     }

@@ -14,11 +14,12 @@ use super::Server;
 use super::locks::Breach;
 use super::members::Standing;
 use crate::file_locks::{Ask, Message};
-use crate::format::ClientId;
-use crate::format::wire::Kind;
 use crate::format::wire::message::{
-    FILE_LOCKS_MAX, FileLockList, FileLockRecord, Outcome, ServerAnswer, ServerRequest,
+    FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome, ServerAnswer,
+    ServerRequest,
 };
+use crate::format::wire::{ErrorCode, Kind};
+use crate::format::{ClientId, Ino};
 use crate::net::{SessionId, Ticket};
 use heapless::Vec;
 
@@ -55,6 +56,26 @@ impl Server<'_> {
         let _ =
             self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::FileLocks(told)));
         Ok(())
+    }
+
+    /// Answers who has locked a file, and who waits; `Busy` until all mounts have said.
+    pub(super) fn report_holders(
+        &mut self,
+        session: SessionId,
+        ticket: Ticket,
+        asked: &HoldersRecord,
+    ) {
+        let (locks, ino) = (&mut self.office.file_locks, Ino(asked.ino.get()));
+        if locks.is_recovering() {
+            let _ = self.sessions.answer(session, ticket, &Outcome::Failed(ErrorCode::Busy, None));
+            return;
+        }
+        locks.inquire(ino);
+        let skip = usize::try_from(asked.skip.get()).unwrap_or(usize::MAX);
+        let holders = locks.holders(ino, skip).take(FILE_LOCKS_MAX);
+        let records: Records = holders.map(|holder| holder.emit()).collect();
+        let list = FileLockList::new(&records).expect("its end is said");
+        let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Holders(list)));
     }
 
     /// It is known what a client's programs hold.

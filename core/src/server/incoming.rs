@@ -230,6 +230,10 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.report_waits(now, session, ticket, skip);
             }
+            ClientRequest::Holders(asked) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.report_holders(session, ticket, &asked);
+            }
             // And these at once.
             ClientRequest::Introduce(card) => {
                 self.office.cards.keep(now, client, &card, &self.office.members);

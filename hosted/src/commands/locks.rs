@@ -1,5 +1,7 @@
 //! `outrider locks`: the cluster locks that a mount has, and the locks of files that programs hold
-//! through it.
+//! through it, or on any host.
+
+mod holders;
 
 use super::virtual_xattr::{mount_of, senseless, text};
 use super::{Failure, report};
@@ -17,6 +19,9 @@ use std::path::PathBuf;
 /// With --files, the locks by flock and fcntl that programs of this host hold: the inode's number,
 /// which outrider ino-path turns into a path, the call, the kind, the first and the last byte, and
 /// the process.
+///
+/// With --holders, who holds such locks of the file PATH and who waits for one, on all hosts: the
+/// host, the mount and the process of each.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -25,12 +30,18 @@ pub(crate) struct Options {
     /// Show the locks of files that programs of this host hold.
     #[arg(long)]
     files: bool,
+    /// Show the hosts and processes that have locked this file, or wait to.
+    #[arg(long, conflicts_with = "files")]
+    holders: bool,
     /// A path in the mount.
     path: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let at = mount_of(&options.path)?;
+    if options.holders {
+        return holders::run(&at, &options.path, options.json);
+    }
     let (mut skip, mut all) = (0, Vec::new());
     let (list, show, name): (_, fn(&str) -> Option<Value>, _) = match options.files {
         true => (FILE_LOCKS_XATTR, show_file_lock, "file_locks"),

@@ -46,6 +46,22 @@ pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
     put(text.as_bytes())
 }
 
+/// Rows, their cells below each other.
+pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let width = |at: usize| rows.iter().filter_map(|row| Some(row.get(at)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns).filter_map(width).collect();
+    for row in rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+}
+
+/// The first row of a table.
+pub(crate) fn heading<const CELLS: usize>(cells: [&str; CELLS]) -> Vec<String> {
+    cells.map(str::to_owned).to_vec()
+}
+
 /// A value in a line, without braces where there is no need for them.
 fn inline(value: &Value) -> String {
     match value {

@@ -10,7 +10,7 @@ pub(super) mod leader;
 mod show;
 mod verdict;
 mod voters;
-mod words;
+pub(super) mod words;
 
 use super::ask::{self, Target};
 use super::device::Image;

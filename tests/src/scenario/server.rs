@@ -861,6 +861,7 @@ impl Mount {
                 | ServerAnswer::Introduce
                 | ServerAnswer::Cards(_)
                 | ServerAnswer::FileLocks(_)
+                | ServerAnswer::Holders(_)
                 | ServerAnswer::Pin(_) => {}
             },
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {

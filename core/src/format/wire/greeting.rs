@@ -139,6 +139,8 @@ pub const FEATURE_ONE_DEVICE: u64 = 1;
 pub const FEATURE_CARDS: u64 = 2;
 /// In [`Hello::features`]: what programs lock by flock(2) and fcntl(2) is locked on all hosts.
 pub const FEATURE_FILE_LOCKS: u64 = 4;
+/// In [`Hello::features`]: guests can ask who has locked a file.
+pub const FEATURE_HOLDERS: u64 = 8;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -39,7 +39,7 @@ pub use compact::{
     CompactedRecord, OUTPUTS_MAX,
 };
 pub use content::{Bytes, Emitter, Structure};
-pub use file_lock::{FILE_LOCKS_MAX, FileLockList, FileLockRecord};
+pub use file_lock::{FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord};
 pub use gone::{Gone, GoneRecord};
 pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockRecord, LockTell};
@@ -107,6 +107,9 @@ messages! {
         /// Says what programs want, hold and have given up of files, by flock(2) and fcntl(2). Each
         /// record has its answer at the same place. Both agree on `FEATURE_FILE_LOCKS` before.
         FileLocks = 17, ONE.of_one_term(), (asked: FileLockList<'p>) -> (told: FileLockList<'p>);
+        /// Asks who holds locks of a file by flock(2) and fcntl(2), and who waits for some. Both
+        /// agree on `FEATURE_HOLDERS` before.
+        Holders = 18, ONE.for_guests(), (asked: HoldersRecord) -> (holders: FileLockList<'p>);
     }
 
     /// What the server asks.

@@ -9,11 +9,11 @@ use super::message::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX, Card, CardList,
     ClientAnswer, ClientList, ClientRequest, ClientStatusRecord, Compact, CompactReady,
     CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX, FileLockList,
-    FileLockRecord, Gone, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, INOS_MAX, InoSet,
-    Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockRecord, LockTell, LockWaitRecord, OUTPUTS_MAX,
-    Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX,
-    RUNS_MAX, RootNow, RunRecord, ServerAnswer, ServerRequest, Statfs, Status, Transaction,
-    TransactionDone, USED_MAX, WaitList,
+    FileLockRecord, Gone, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord,
+    INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockRecord, LockTell,
+    LockWaitRecord, OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord,
+    PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ServerAnswer, ServerRequest, Statfs,
+    Status, Transaction, TransactionDone, USED_MAX, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -184,7 +184,7 @@ fn client_requests<'p>(
     extents: PoolParts<'p>,
     runs: &'p [RunRecord],
     inos: Inos<'p>,
-) -> [(&'static str, ClientRequest<'p>); 21] {
+) -> [(&'static str, ClientRequest<'p>); 22] {
     let transaction =
         Transaction::new(12, Seq(0x99), CommitNo(0x1121), runs, extents, extents).unwrap();
     let [new, renew, end] = PinRequest::samples();
@@ -212,11 +212,12 @@ fn client_requests<'p>(
         ("request pin end", ClientRequest::Pin(end)),
         ("request introduce", ClientRequest::Introduce(Card { client: 0.into(), ..Card::SAMPLE })),
         ("request cards", ClientRequest::Cards(ClientId(0x1235))),
+        ("request holders", ClientRequest::Holders(HoldersRecord::SAMPLE)),
         ("request filelocks", ClientRequest::FileLocks(file_locks())),
     ]
 }
 
-fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 17] {
+fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18] {
     [
         ("answer lockask", ServerAnswer::LockAsk),
         ("answer orphans", ServerAnswer::Orphans(InoSet(0b010))),
@@ -237,6 +238,7 @@ fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 17]
         ("answer pin", ServerAnswer::Pin(Pin::sample())),
         ("answer introduce", ServerAnswer::Introduce),
         ("answer cards", ServerAnswer::Cards(CardList::new(&[Card::SAMPLE]).unwrap())),
+        ("answer holders", ServerAnswer::Holders(file_locks())),
         ("answer filelocks", ServerAnswer::FileLocks(file_locks())),
     ]
 }

@@ -63,19 +63,25 @@ impl Answer {
             }
             waits.extend(more);
         }
-        let mut cards = Vec::<Card>::new();
-        while asking.has(FEATURE_CARDS) {
-            let from = cards.last().map_or(0, |last| last.client.get().saturating_add(1));
-            let request = ClientRequest::Cards(ClientId(from));
-            let more = asking.question(&request, |answer| match answer {
-                ServerAnswer::Cards(list) => Some(list.cards().to_vec()),
-                _ => None,
-            })?;
-            if more.is_empty() || more[0].client.get() < from {
-                break;
-            }
-            cards.extend(more);
-        }
+        let cards = cards(&mut asking)?;
         Ok(Answer { status, space, clients, waits, cards })
     }
+}
+
+/// What people call the mounts. Something else was asked before.
+pub(in crate::commands) fn cards(asking: &mut Asking<'_>) -> Result<Vec<Card>, String> {
+    let mut cards = Vec::<Card>::new();
+    while asking.has(FEATURE_CARDS) {
+        let from = cards.last().map_or(0, |last| last.client.get().saturating_add(1));
+        let request = ClientRequest::Cards(ClientId(from));
+        let more = asking.question(&request, |answer| match answer {
+            ServerAnswer::Cards(list) => Some(list.cards().to_vec()),
+            _ => None,
+        })?;
+        if more.is_empty() || more[0].client.get() < from {
+            break;
+        }
+        cards.extend(more);
+    }
+    Ok(cards)
 }

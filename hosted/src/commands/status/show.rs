@@ -10,6 +10,7 @@ use super::leader::Answer;
 use super::verdict::{Picture, State, Verdict};
 use super::voters::Standing;
 use super::words::{Names, plain, span};
+use crate::commands::report::{heading, table};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
@@ -21,21 +22,6 @@ use std::time::Duration;
 
 /// Waits that are shown.
 const WAITS_SHOWN: usize = 10;
-
-/// Rows, their cells below each other.
-fn table(text: &mut String, rows: &[Vec<String>]) {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |at: usize| rows.iter().filter_map(|row| Some(row.get(at)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns).filter_map(width).collect();
-    for row in rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
-        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
-}
-
-fn heading<const CELLS: usize>(cells: [&str; CELLS]) -> Vec<String> {
-    cells.map(str::to_owned).to_vec()
-}
 
 /// The verdict in a line: what else is wrong follows below it.
 pub(super) fn headline(verdict: &Verdict) -> String {

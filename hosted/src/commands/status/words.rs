@@ -38,7 +38,7 @@ impl Names {
 }
 
 /// What others call something, as text that does nothing to a terminal.
-pub(super) fn plain(bytes: &[u8]) -> String {
+pub(in crate::commands) fn plain(bytes: &[u8]) -> String {
     outrider_hosted::text::plain(String::from_utf8_lossy(bytes))
 }
 

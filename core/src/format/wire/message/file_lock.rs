@@ -2,7 +2,7 @@
 //!
 //! What this file deliberately doesn't know: what they mean.
 
-use super::super::Malformed;
+use super::super::{Malformed, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::record;
 use zerocopy::FromBytes;
@@ -35,6 +35,29 @@ record! {
         kind: u8,
         /// Zero.
         reserved: u8,
+    }
+}
+
+record! {
+    /// A question for who has locked a file.
+    pub struct HoldersRecord [16] {
+        /// The file.
+        ino: U64,
+        /// How many records of the answer are left out at its beginning.
+        skip: U64,
+    }
+}
+
+impl Content<'_> for HoldersRecord {
+    const BYTES: Bytes = Bytes::of::<HoldersRecord>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<HoldersRecord>()];
+
+    fn parse(payload: &[u8]) -> Result<HoldersRecord, Malformed> {
+        whole(payload).copied()
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        to.put(self);
     }
 }
 
@@ -91,4 +114,11 @@ impl FileLockRecord {
         kind: 1,
         reserved: 0,
     };
+}
+
+/// As the tests' vectors have it.
+#[cfg(test)]
+impl HoldersRecord {
+    pub(in crate::format::wire) const SAMPLE: HoldersRecord =
+        HoldersRecord { ino: U64::new(0x1234), skip: U64::new(0x20) };
 }
