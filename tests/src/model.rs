@@ -780,6 +780,10 @@ impl Model {
             node.drop_capabilities();
             node.clear_setid(user);
         }
+        let is_owner = [0, node.attr.uid].contains(&user.uid);
+        if *set == SetAttr::default() && is_owner && !node.is_directory() {
+            node.clear_setid(user);
+        }
         node.attr.uid = set.uid.unwrap_or(node.attr.uid);
         node.attr.gid = set.gid.unwrap_or(node.attr.gid);
         if let Some(permissions) = set.permissions {

@@ -7,8 +7,8 @@
 use crate::process::{is_linux_at_least, program};
 use crate::volume::Volume;
 use rustix::fs::{XattrFlags, setxattr};
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self, File};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -137,4 +137,20 @@ fn a_list_that_one_host_sets_holds_on_the_other_at_once() {
     one.stop();
     two.stop();
     server.stop();
+}
+
+#[test]
+fn a_chown_to_nobody_else_clears_set_id_if_the_owner_asks() {
+    Volume::on_two_hosts(|here, there| {
+        let file = File::create(here.join("file")).unwrap();
+        chown(here.join("file"), Some(1234), Some(1234)).unwrap();
+        for (user, left) in [(1234, 0o555), (0, 0o555), (4321, 0o6555)] {
+            file.set_permissions(PermissionsExt::from_mode(0o6555)).unwrap();
+            let mut chown = Command::new("chown");
+            chown.args(["", "/proc/self/fd/0"]).stdin(file.try_clone().unwrap());
+            chown.uid(user).gid(user).status().unwrap();
+            let mode = there.join("file").metadata().unwrap().permissions().mode();
+            assert_eq!(mode & 0o7777, left, "user {user}");
+        }
+    });
 }

@@ -66,6 +66,7 @@
 //!
 //! Each of these, with `clear_setid` or without, also takes away the capabilities of a program (its
 //! attribute `security.capability`). They go first: a request that then fails has done that much.
+//! A change of no attribute, by the owner or user 0, clears set-ID as one of the owner does.
 //!
 //! What this module deliberately doesn't know: who asks, through which library, and what an errno
 //! is.

@@ -80,7 +80,10 @@ impl Run<'_, '_, '_, '_> {
                 self.clear_setid(inode)?;
             }
         }
-        if changes_owner(set) && inode.kind != FileKind::Directory {
+        // A chown(2) with -1 twice comes as an empty request, and the kernel lets anybody ask.
+        let keeps_owner =
+            *set == SetAttr::default() && (self.commands(inode) || self.caller.uid == inode.uid);
+        if (changes_owner(set) || keeps_owner) && inode.kind != FileKind::Directory {
             self.clear_setid(inode)?;
         }
         inode.uid = set.uid.unwrap_or(inode.uid);
