@@ -219,6 +219,14 @@ mutants! {
     FileLockLostQuietly,
     /// A flock is refused at once, although its holder's end may be on its way.
     FileLockRefusedEarly,
+    /// A leader that is asked who has locked a file doesn't ask the mount that decides about it.
+    HoldersUnasked,
+    /// The end of an open file takes what its owner has locked through another since.
+    ReleaseEndsLaterLocks,
+    /// A close ends before the leader has heard that its file locks are gone.
+    CloseUnheard,
+    /// A close waits for a leader who can't be reached to hear that its file locks are gone.
+    CloseAwaitsLostLeader,
     /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
     VacancyBeforeWelcome,
 }

@@ -216,6 +216,10 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::FileLocksLostInYield
         | Mutant::FileLockLostQuietly
         | Mutant::FileLockRefusedEarly
+        | Mutant::HoldersUnasked
+        | Mutant::ReleaseEndsLaterLocks
+        | Mutant::CloseUnheard
+        | Mutant::CloseAwaitsLostLeader
         | Mutant::FileLockOutlivesOwner => {
             (None, Told::Core("each_mistake_with_file_locks_is_noticed"))
         }

@@ -44,6 +44,14 @@ pub const DOUBT: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AskId(pub u64);
 
+/// What a close(2) waits for: that the leader hears what was given up of a file until then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Closing {
+    ino: Ino,
+    /// The last request before it.
+    number: u64,
+}
+
 /// Messages for the leader.
 pub type Batch = Vec<Message<Ask>, FILE_LOCKS_MAX>;
 
@@ -144,6 +152,12 @@ impl Asked {
     fn doubts(&self) -> bool {
         (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
             && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
+    }
+
+    /// The lock that a program is in a call for, and may still get.
+    fn wanted(&self) -> Option<FileLock> {
+        let is_open = self.id.is_some() && !matches!(self.stage, Stage::Over(_));
+        (is_open && matches!(self.want, Want::Try | Want::Wait)).then_some(self.lock)
     }
 
     /// How it ends.
@@ -284,6 +298,28 @@ impl<'m> FileLockClient<'m> {
         self.end(File { ino, family: Family::Ranges }, owner);
     }
 
+    /// What a [`close`](Self::close) that has just happened has to wait for. Nothing, where the
+    /// mount decides alone.
+    #[must_use]
+    pub fn closing(&self, ino: Ino) -> Option<Closing> {
+        let closing = Closing { ino, number: self.number };
+        (!self.is_heard(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
+    }
+
+    /// Whether it waits no longer: the leader has heard, or can't be reached.
+    #[must_use]
+    pub fn has_closed(&self, closing: Closing, is_up: bool) -> bool {
+        self.is_heard(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
+    }
+
+    fn is_heard(&self, Closing { ino, number }: Closing) -> bool {
+        !self.asked.iter().any(|asked| {
+            (asked.want, asked.lock.file) == (Want::Give, File { ino, family: Family::Ranges })
+                && asked.number <= number
+                && !matches!(asked.stage, Stage::Over(_))
+        })
+    }
+
     /// An open file is gone, and what was locked through it.
     pub fn release(&mut self, ino: Ino, handle: u64) {
         if is_active(Mutant::FileLockOutlivesOwner) {
@@ -293,21 +329,44 @@ impl<'m> FileLockClient<'m> {
             let file = File { ino, family };
             loop {
                 let found = self.held.of(file).find(|held| held.handle == handle);
-                let Some(owner) = found.map(|held| held.owner) else { break };
-                self.end(file, owner);
+                let Some(held) = found.copied() else { break };
+                self.release_lock(&held);
             }
+        }
+    }
+
+    /// The open file of a lock is gone. That may be said long after its owner has closed it, and
+    /// what he has locked through another since stays his.
+    fn release_lock(&mut self, lock: &FileLock) {
+        let is_later = |other: &FileLock| {
+            (other.file, other.owner) == (lock.file, lock.owner)
+                && other.handle != lock.handle
+                && !is_active(Mutant::ReleaseEndsLaterLocks)
+        };
+        let wanted = || self.asked.iter().filter_map(Asked::wanted).filter(is_later);
+        if let Some(heir) = wanted().find(|wanted| wanted.span.touches(lock.span)) {
+            // The leader may have made one lock of the two by now.
+            let taken = self.held.take(&FileLock { handle: heir.handle, ..*lock });
+            assert!(taken.is_ok(), "it takes its own place");
+        } else if wanted().next().is_some() || self.held.of(lock.file).any(is_later) {
+            self.give_unasked(lock);
+        } else {
+            self.end(lock.file, lock.owner);
         }
     }
 
     /// An owner has no locks of a file any more.
     fn end(&mut self, file: File, owner: Owner) {
-        if !self.held.has(file, owner, Span::ALL) {
-            return;
+        if self.held.has(file, owner, Span::ALL) {
+            self.give_unasked(&FileLock { file, owner, span: Span::ALL, ..FileLock::NONE });
         }
-        let all = FileLock { file, owner, span: Span::ALL, ..FileLock::NONE };
-        self.give(&all);
-        if !self.decides(file) {
-            let asked = self.ask(None, Want::Give, &all, Stage::New);
+    }
+
+    /// Gives up whole locks, at least one, for a program that expects no answer.
+    fn give_unasked(&mut self, lock: &FileLock) {
+        self.give(lock);
+        if !self.decides(lock.file) {
+            let asked = self.ask(None, Want::Give, lock, Stage::New);
             assert!(asked.is_ok(), "a lock less makes room for a request more");
         }
     }
