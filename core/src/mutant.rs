@@ -177,6 +177,8 @@ mutants! {
     AheadOutlivesLock,
     /// It is used although the mount has put zeros there since.
     AheadOutlivesZeroing,
+    /// A block is written while a read of it is at the device.
+    WriteIntoRead,
     /// A kernel goes by a name that it has moved, after the lock of where it is now was given back.
     MovedNameKept,
     /// Who changes names in a directory waits for a lock while names there are to be forgotten.

@@ -44,6 +44,7 @@
 //!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`]: the kernels there keep no pages.
 //! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are set aside for
 //!   them, though all hosts there keep what they have read.
+//! * [`Mutant::WriteIntoRead`]: nor for this.
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
 //!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
 //!   though half of the kernels there go by what they were told.
@@ -195,6 +196,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
             (None, Told::Story(stories::KEPT_AND_CHANGED))
         }
+        Mutant::WriteIntoRead => (None, Told::Story(stories::READ_AND_PASSED)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Told::Story(stories::STORED_AND_READ))
         }

@@ -29,7 +29,7 @@
 //!   that finds out too late that it needs an earlier one releases those behind it first.
 //! * Only a task of several changes can meet another one in the middle. Those (data, size,
 //!   deletion) exclude each other by inode, before they take cluster locks; and renames that look
-//!   for ancestors exclude each other.
+//!   for ancestors exclude each other. A write may pass a read that is nearly over (`last_reads`).
 //! * The index entries of an inode move once per transaction: the inode says where they are, and
 //!   they are written blindly, under write-only locks.
 //! * A block of a file is [`Reserved`](crate::format::item::Mapping::Reserved) from when it is
@@ -48,6 +48,7 @@ mod attrs;
 mod changes;
 mod data;
 mod delete;
+mod last_reads;
 mod locking;
 pub mod map;
 mod names;
@@ -78,6 +79,7 @@ use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
 use changes::Changes;
 use heapless::Vec;
+use last_reads::LastReads;
 use outrider_hal::Instant;
 use pools::need::Since;
 use table::Table;
@@ -400,6 +402,7 @@ pub struct Fs<'m> {
     /// The volume has access control lists, and what else comes with that feature.
     acls: bool,
     table: Table<'m>,
+    last_reads: LastReads,
     changes: Changes<'m>,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
@@ -415,7 +418,14 @@ impl<'m> Fs<'m> {
         acls: bool,
     ) -> Result<Fs<'m>, ArenaFull> {
         let (table, changes) = (Table::carve(arena, limits)?, Changes::carve(arena)?);
-        Ok(Fs { secret, acls, table, changes, needed_for_data: 0 })
+        Ok(Fs {
+            secret,
+            acls,
+            table,
+            last_reads: LastReads::default(),
+            changes,
+            needed_for_data: 0,
+        })
     }
 
     /// Runs a task: of a request, or of a deletion, for which the request is of no matter.
@@ -467,6 +477,7 @@ impl<'m> Fs<'m> {
         self.give_up_turn(task);
         if let Some((ino, exclusive)) = task.busy.take() {
             self.table.unclaim(ino, exclusive);
+            self.last_reads.remove(cx.op);
         }
     }
 

@@ -60,6 +60,7 @@ pub const ALL: &[Story] = &[
     MAPPED_AND_WRITTEN,
     STORED_AND_READ,
     KEPT_AND_CHANGED,
+    READ_AND_PASSED,
     CHANGE_DURING_COMMIT,
     READ_WHILE_WRITTEN,
     COPY_MOUNTED,
@@ -365,6 +366,10 @@ pub const STORED_AND_READ: Story =
 /// A block that a host has kept is written by another, and then partly zeroed by its own mount.
 pub const KEPT_AND_CHANGED: Story =
     Story { name: "a block changes that was read ahead", tell: pages::kept_and_changed };
+
+/// A file is written while a read of it is at the disk.
+pub const READ_AND_PASSED: Story =
+    Story { name: "a write meets a read", tell: pages::read_and_passed };
 
 /// A mount changes something while its last transaction is on its way, and others get on.
 pub const CHANGE_DURING_COMMIT: Story =

@@ -87,6 +87,9 @@ impl Run<'_, '_, '_, '_> {
             }
             from = to;
         }
+        if from - at == u64::from(len) {
+            self.fs.last_reads.add(self.cx.op, ino, at, len);
+        }
         Err(self.move_data(ino, Direction::Read, stretches, start, from))
     }
 
@@ -160,7 +163,11 @@ impl Run<'_, '_, '_, '_> {
         if len > IO_BYTES_MAX {
             return Err(OpError::Invalid.into());
         }
-        self.claim(ino, true)?;
+        let passed = match at {
+            WriteAt::Offset(at) => self.fs.last_reads.count_beside(ino, at, len),
+            WriteAt::End | WriteAt::Mapped(_) => 0,
+        };
+        self.claim_past(ino, true, passed)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;

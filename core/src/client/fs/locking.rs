@@ -18,12 +18,22 @@ impl Run<'_, '_, '_, '_> {
     /// Excludes other tasks of this mount that need several changes from the inode; or, if not
     /// exclusive, only those that change it. One inode for each task.
     pub(super) fn claim(&mut self, ino: Ino, exclusive: bool) -> Result<(), Stop> {
+        self.claim_past(ino, exclusive, 0)
+    }
+
+    /// The same, where so many of those that read are not in its way.
+    pub(super) fn claim_past(
+        &mut self,
+        ino: Ino,
+        exclusive: bool,
+        passed: u32,
+    ) -> Result<(), Stop> {
         if let Some(busy) = self.task.busy {
             assert!(busy == (ino, exclusive), "a task excludes from one inode");
             return Ok(());
         }
         self.fs.give_up_turn(self.task);
-        if !self.fs.table.claim(ino, exclusive)? {
+        if !self.fs.table.claim(ino, exclusive, passed)? {
             self.task.turn = exclusive.then_some(ino);
             // The other task may wait for a lock that isn't given again before this one lets go.
             while let Some(held) = self.task.held.last().copied() {

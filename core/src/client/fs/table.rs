@@ -300,13 +300,19 @@ impl<'m> Table<'m> {
 
     /// Excludes other tasks from the inode, or only those that change it. Says whether none was
     /// there. Who changes it and is told that some read it has the next turn, until he
-    /// [gives it up](Self::give_up_turn): there may always be one that reads.
-    pub(super) fn claim(&mut self, ino: Ino, exclusive: bool) -> Result<bool, OpError> {
+    /// [gives it up](Self::give_up_turn): there may always be one that reads. So many of those
+    /// may be `passed`.
+    pub(super) fn claim(
+        &mut self,
+        ino: Ino,
+        exclusive: bool,
+        passed: u32,
+    ) -> Result<bool, OpError> {
         let slot = self.slot(ino)?;
         if slot.writer {
             return Ok(false);
         }
-        let free = if exclusive { slot.readers == 0 } else { !slot.writer_waits };
+        let free = if exclusive { slot.readers == passed } else { !slot.writer_waits };
         if exclusive {
             (slot.writer, slot.writer_waits) = (free, !free);
         } else {
@@ -543,15 +549,15 @@ mod tests {
     fn what_is_open_or_worked_on_or_without_a_name_stays() {
         with_table(|table| {
             let handle = table.open(Ino(1)).unwrap();
-            assert!(table.claim(Ino(2), false).unwrap());
+            assert!(table.claim(Ino(2), false, 0).unwrap());
             table.look_up(Ino(3)).unwrap();
             table.lose_names(Ino(3));
             for ino in 10..30 {
                 table.look_up(Ino(ino)).unwrap();
             }
             assert!(table.uses(Ino(1)) && table.uses(Ino(3)));
-            assert!(!table.claim(Ino(2), true).unwrap(), "it is still worked on");
-            assert!(table.claim(Ino(4), true).unwrap());
+            assert!(!table.claim(Ino(2), true, 0).unwrap(), "it is still worked on");
+            assert!(table.claim(Ino(4), true, 0).unwrap());
             assert_eq!(table.look_up(Ino(30)), Err(OpError::NoMemory));
             assert_eq!(table.reserve(Ino(30)), Err(OpError::NoMemory));
             table.close(handle);

@@ -79,6 +79,26 @@ pub(super) fn kept_and_changed() -> Result<(), Violation> {
     Ok(())
 }
 
+/// A write ends before an earlier read only if that is of other blocks.
+pub(super) fn read_and_passed() -> Result<(), Violation> {
+    let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;
+    let world = &mut world;
+    for (at, may_pass) in [(4096, true), (9, false)] {
+        let mut has_passed = false;
+        // Every other call is answered from memory.
+        for _ in 0..2 {
+            super::calls::write(world, file, at, b"one")?;
+            let read = begin(world, MAPPER, Op::Read { ino, handle, at: 0, len: 3 });
+            let written = write(world, file, WriteAt::Offset(at), b"two");
+            end(world, MAPPER, written)?;
+            has_passed |= !has_ended(world, MAPPER, read);
+            end(world, MAPPER, read)?;
+        }
+        require(world, has_passed == may_pass, "a write waits for the wrong reads")?;
+    }
+    Ok(())
+}
+
 /// A world with a file that is open at two mounts, the first of which has its page.
 fn mapping(seed: u64, stores: bool) -> Result<(World, File, File), Violation> {
     let mut world = mount::calm(seed, 2, MountLimits::small());
