@@ -4,7 +4,10 @@
 //! Needs user 0 and /dev/fuse, and says so where they are lacking.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::process::until;
 use crate::volume::Volume;
+use outrider_hosted::mounts::READABLE;
+use rustix::fs::{AtFlags, StatxFlags, fgetxattr, fstat, statx};
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -193,4 +196,25 @@ fn a_rename_during_a_long_recall_does_not_end_it() {
     drop(dir);
     one.stop();
     other.stop();
+}
+
+#[test]
+fn nothing_is_believed_when_the_mount_knows_that_its_lease_is_over() {
+    let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
+    let mut server = volume.serve();
+    let (_mount, at) = volume.mount_with("at", "noserver=eio:3");
+    let root = File::open(at).unwrap();
+    let anew = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    let ask = || statx(&root, "", anew, StatxFlags::BASIC_STATS);
+    server.kill();
+    thread::scope(|scope| {
+        scope.spawn(|| until("it fails", || ask().err()));
+        until("the lease is over", || {
+            let mut text = [0; 8192];
+            fgetxattr(&root, format!("{READABLE}outrider.counters"), &mut text).unwrap();
+            text.starts_with(b"state.suspended").then_some(())
+        });
+        thread::sleep(Duration::from_millis(600));
+        assert!(fstat(&root).is_err());
+    });
 }

@@ -200,6 +200,13 @@ impl Beliefs {
         }
     }
 
+    /// The lease is over, perhaps long since: the kernel's clock may have stood still with the
+    /// host. Without the attributes of a directory it goes by no name there either.
+    pub(super) fn lose_lease(&self) {
+        let inodes = locked(&self.told).inodes();
+        inodes.into_iter().for_each(|ino| self.drop_attributes(ino));
+    }
+
     /// Something is to be forgotten. Doesn't wait.
     pub(super) fn recall(&self, recall: Recall) {
         let mut queue = locked(&self.recalls);

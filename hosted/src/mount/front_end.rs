@@ -273,11 +273,14 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// Says whether data may be moved, and pages kept: as long as the lease of the core lasts.
+    /// Says whether data may be moved, and anything kept: as long as the lease of the core lasts.
     pub fn allow_transfers(&self, leave: Leave) {
         if self.movers.allow(leave) && !leave.holds() {
             let next = locked(&self.pages).lose_lease(leave == Leave::Ended);
             self.go_on(next);
+            if let Some(this) = self.this.upgrade() {
+                self.droppers.run(move || this.beliefs.lose_lease());
+            }
         }
     }
 

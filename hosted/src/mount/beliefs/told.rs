@@ -155,6 +155,11 @@ impl Told {
         word.is_some_and(|(bits, _)| bits >> (ino.0 % WORD) & 1 == 1)
     }
 
+    /// All of which it may.
+    pub(super) fn inodes(&self) -> Vec<Ino> {
+        self.locks.values().flat_map(Notes::inodes).collect()
+    }
+
     /// Whether the kernel may go by this name, unless that is being recalled.
     pub(super) fn has_name(&self, place: &Place) -> bool {
         self.locks.get(&LockName::inode(place.0)).is_some_and(|at| at.names.contains_key(place))
