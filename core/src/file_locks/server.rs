@@ -202,8 +202,8 @@ impl<'m> FileLockServer<'m> {
         self.held.all()
     }
 
-    /// Somebody wants to know all [`holders`](Self::holders) of an inode: a mount that decides about
-    /// it alone is to yield.
+    /// Somebody wants to know all [`holders`](Self::holders) of an inode: a mount that decides
+    /// about it alone is to yield.
     pub fn inquire(&mut self, ino: Ino) {
         for file in [Family::Whole, Family::Ranges].map(|family| File { ino, family }) {
             let is_awaited = self.waits.iter().any(|wait| wait.lock.file == file);
