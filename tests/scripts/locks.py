@@ -91,6 +91,8 @@ def requests(name, entries):
     open(name, "w").close()
     value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     os.setxattr(name, "system.posix_acl_access", value)
+    # Under a lock that is new the kernel is told little.
+    time.sleep(2)
     before = counted("fuse.")
     os.seteuid(1234)
     for _ in range(opens):

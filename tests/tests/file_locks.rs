@@ -362,3 +362,20 @@ print(*database.execute('select count(*) from rows').fetchone(),
     two.stop();
     server.stop();
 }
+
+#[test]
+fn a_flock_does_not_overtake_the_close_before_it() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let _server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    // In a process of its own: one that another test starts would keep the file open for a moment.
+    let script = "import fcntl, os
+for _ in range(10000):
+    for file in [os.open('file', os.O_CREAT), os.open('file', 0)]:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.close(file)";
+    assert!(
+        Command::new("python3").args(["-c", script]).current_dir(at).status().unwrap().success()
+    );
+    mount.stop();
+}

@@ -11,6 +11,7 @@ use crate::fuse::decode::{self, Form, HEAD_BYTES, Memory, Message};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
 use outrider_core::client::op::{Lent, Op, Request, RequestId};
+use outrider_core::file_locks::Family;
 use outrider_core::format::item::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, readv};
@@ -100,7 +101,8 @@ impl<F: Filesystem> Reader<F> {
                 self.hand_over(header, op, None);
             }
             Message::Lock(want, lock) => {
-                self.device.has_locked.store(true, Ordering::Relaxed);
+                let ends_by_close = lock.file.family == Family::Ranges;
+                self.device.has_locked.fetch_or(ends_by_close, Ordering::Relaxed);
                 self.device.in_flight().insert(header.unique, Form::Plain);
                 self.filesystem.handle_lock(RequestId(header.unique), header.pid, want, &lock);
             }
