@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * A track is read without regard to whose blocks it has. It serves a read if its
-//!   [epoch](outrider_core::lock::client::epochs) says that nobody else has changed that file since.
+//!   [epoch](outrider_core::lock::client::epochs) says that nobody else has changed that file.
 //! * A block is struck out when a write of this host to it has ended, also in a track that is still
 //!   being read. Whoever reads that block comes after the write anyway.
 //! * A track is waited for only while some thread reads it. One that could not be read serves

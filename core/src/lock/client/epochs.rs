@@ -1,4 +1,4 @@
-//! For how long a copy of a block holds that somebody outside has read, under whatever lock or none.
+//! How long a copy of a block holds that somebody outside has read, under whatever lock or none.
 //!
 //! # Invariants
 //!
