@@ -124,7 +124,7 @@ fn a_recall_that_hangs_delays_a_lock_only_until_its_time_is_over() {
     revoke(&mut client, now, 5, Mode::Null);
     let recall = client.poll_recall().unwrap();
     let (at, action) = pass(&mut client, FOREVER);
-    assert_eq!((at, action), (now.plus(2 * VALID), drops(Mode::Null, 0)));
+    assert_eq!((at, action), (now.plus(VALID + VALID / 2), drops(Mode::Null, 0)));
     client.caches_dropped(at, &name());
     assert_eq!(client.poll_message(at), Some(released(5, Mode::Null)));
     // The next one under the lock is not the one that was meant.
