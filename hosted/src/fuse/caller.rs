@@ -87,14 +87,36 @@ enum Hearing {
     Unknown,
 }
 
+/// The letter for what the thread does.
+fn state(pid: u32) -> Option<u8> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    stat.get(stat.iter().rposition(|byte| *byte == b')')? + 2).copied()
+}
+
+/// Whether a thread that no signal wakes is seen to wait where it has no answer in its hands. That
+/// may be behind a request which waits for the very lock. Only user 0 sees it.
+fn waits_elsewhere(pid: u32) -> bool {
+    let ran = time_run(pid);
+    let stack = fs::read_to_string(format!("/proc/{pid}/stack")).unwrap_or_default();
+    // The stack of one that runs means nothing.
+    is_elsewhere(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
+}
+
+/// Whether a stack is whole and has no function of FUSE, but those that lock a file to write.
+fn is_elsewhere(stack: &str) -> bool {
+    /// The kernel tells 64 at most.
+    const FRAMES: usize = 60;
+    let is_harmless = |frame: &str| {
+        frame.contains("+0x") && (!frame.contains("fuse") || frame.contains("_write_iter+"))
+    };
+    (2..FRAMES).contains(&stack.lines().count()) && stack.lines().all(is_harmless)
+}
+
 /// In the `states` it may be on its way.
 fn hearing(pid: u32, states: &[u8], ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
-    let state = match fs::read_to_string(format!("/proc/{pid}/stat")) {
-        Ok(stat) => stat.rsplit_once(") ").and_then(|(_, rest)| rest.bytes().next()),
-        Err(_) => return ended(),
-    };
-    if state.is_some_and(|state| !states.contains(&state)) {
+    let Some(state) = state(pid) else { return ended() };
+    if !states.contains(&state) || (state == b'D' && waits_elsewhere(pid)) {
         return Hearing::Over;
     }
     let Some(ran) = time_run(pid) else { return ended() };
@@ -265,7 +287,7 @@ fn is_killed(status: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ids, is_ending, is_killed, is_member, is_truncating};
+    use super::{Ids, is_elsewhere, is_ending, is_killed, is_member, is_truncating};
 
     #[test]
     fn a_namespace_has_the_users_that_it_maps() {
@@ -275,6 +297,14 @@ mod tests {
         let among = [999, 1000, 1001, 99_999, 100_000, 165_535, 165_536].map(|id| ids.have(id));
         assert_eq!(among, [false, true, false, false, true, true, false]);
         assert_eq!(Ids::parse("0 x 1"), None);
+    }
+
+    #[test]
+    fn who_waits_for_a_directory_has_no_answer_in_his_hands() {
+        let waits =
+            |at: &str| is_elsewhere(&format!("[<0>] {at}\n[<0>] do_syscall_64+0x55/0xb0\n"));
+        assert!(waits("iterate_dir+0x1/0x2") && waits("fuse_file_write_iter+0x1/0x2 [fuse]"));
+        assert!(!waits("fuse_iget+0x1/0x2") && !waits("0xffffffff81000000") && !is_elsewhere(""));
     }
 
     #[test]
