@@ -242,14 +242,15 @@ def followed(at_once=True):
         for _ in rounds():
             least, more = 1 + sum(appended), os.read(fd, 1 << 20)
             seen += len(more)
-            assert not more.strip(b"x"), (seen, more)
+            assert not more.strip(b"x" if at_once else b"x\0"), (seen, more)
             assert more or seen >= least or not at_once, (seen, least)
 
     race((append, 0), (append, 1), *[(follow, fd) for fd in readers])
+    assert all(content(path) == b"x" * (1 + sum(appended)) for path in paths)
 
 
 def trailed():
-    """The same through pages, where he may come to its end too early."""
+    """The same through pages, where he may come to its end too early, or find zeros there."""
     followed(at_once=False)
 
 
