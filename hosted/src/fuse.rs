@@ -89,16 +89,21 @@ mod encode;
 mod intake;
 mod mounting;
 mod notify;
+mod size;
 mod spinning;
 mod wire;
 
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
-pub use caller::{Ids, Reach, have_heard, have_run, is_ending, is_member, is_truncating, reach};
+pub use caller::{
+    Ids, Reach, have_heard, have_run, is_ending, is_hearing, is_member, is_stuck, is_truncating,
+    reach,
+};
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
 pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
+pub use size::Descriptor;
 
 /// Who executes requests.
 pub trait Filesystem: Send + Sync + 'static {

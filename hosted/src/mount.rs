@@ -57,7 +57,9 @@ mod options;
 mod pages;
 mod queries;
 mod report;
+mod sizes;
 mod streams;
+mod watch;
 
 pub use data::DataDevice;
 pub use front_end::{Core, CoreHandle, FrontEnd};

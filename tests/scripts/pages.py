@@ -1,7 +1,7 @@
 """What kernels keep of files, while two hosts use them: pages.py MOUNT MOUNT SECONDS CASE...
 
-SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need mounts with
--o pagecache, "followed" needs them without.
+SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need mounts that read
+through pages.
 """
 
 import ctypes
@@ -37,9 +37,11 @@ def content(path):
 def rounds():
     """1, 2, ... for as long as a race goes on, and at least a few."""
     end, count = time.monotonic() + SECONDS, 0
-    while count < 3 or time.monotonic() < end:
+    while (began := time.monotonic()) < end or count < 3:
         count += 1
         yield count
+        if (took := time.monotonic() - began) > 0.9:
+            print(f"a round has taken {took:.1f} s", flush=True)
 
 
 def race(*jobs):
@@ -115,6 +117,51 @@ def asynchronous():
     os.pwrite(os.open(paths[0], os.O_WRONLY), b"more", PAGE)
     room = ctypes.create_string_buffer(PAGE)
     assert (by_aio(reader, False, room, PAGE), room.value) == (4, b"more")
+
+
+def grown():
+    """Calls that never ask for the size reach what another host has appended."""
+    room, (out, into) = ctypes.create_string_buffer(PAGE), os.pipe()
+    copy = os.open(f"{HOSTS[1]}/copy", os.O_RDWR | os.O_CREAT)
+
+    def take(count):
+        return os.read(out, count) if count else b""
+
+    ways = [
+        lambda fd, at: ctypes.string_at(room, by_aio(fd, False, room, at)),
+        lambda fd, at: take(os.sendfile(into, fd, at, PAGE)),
+        lambda fd, at: take(os.splice(fd, into, PAGE, at)),
+        lambda fd, at: os.pread(copy, os.copy_file_range(fd, copy, PAGE, at, 0), 0),
+    ]
+    for access in [os.O_RDONLY, os.O_RDWR]:
+        for way in ways:
+            paths = make("grown", b"old")
+            writer, reader = os.open(paths[0], os.O_WRONLY), os.open(paths[1], access)
+            # At once if anything has been read since.
+            os.pwrite(writer, b"new", 3)
+            assert way(reader, 0)[:3] == b"old" and way(reader, 3) == b"new"
+            # And soon if not.
+            os.pwrite(writer, b"end", 6)
+            end = time.monotonic() + 20
+            while not (more := way(reader, 6)) and time.monotonic() < end:
+                time.sleep(0.01)
+            assert more == b"end"
+            os.close(reader)
+
+
+def forbidden():
+    """Rights that another host has taken are gone, also of an open file that has grown."""
+    paths = make("forbidden", b"-")
+    writer, reader = os.open(paths[0], os.O_WRONLY), os.open(paths[1], os.O_RDONLY)
+    os.chdir(HOSTS[1])
+    os.setresuid(65534, 0, 0)
+    for _ in rounds():
+        mode = random.choice([0o600, 0o644])
+        os.fchmod(writer, mode)
+        os.write(writer, b"more")
+        if random.random() < 0.5:
+            os.read(reader, PAGE)
+        assert os.access("forbidden", os.R_OK) == (mode == 0o644)
 
 
 def appended():
@@ -226,7 +273,7 @@ def flushed():
     counted(lambda fd: os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED))
 
 
-def followed(at_once=True):
+def followed():
     """Who follows a file sees all that has been appended, and nothing else."""
     paths = make("followed", b"x")
     readers = [os.open(path, os.O_RDONLY) for path in 2 * paths]
@@ -242,16 +289,55 @@ def followed(at_once=True):
         for _ in rounds():
             least, more = 1 + sum(appended), os.read(fd, 1 << 20)
             seen += len(more)
-            assert not more.strip(b"x" if at_once else b"x\0"), (seen, more)
-            assert more or seen >= least or not at_once, (seen, least)
+            assert not more.strip(b"x"), (seen, len(more), more.count(0))
+            assert more or seen >= least, (seen, least)
 
     race((append, 0), (append, 1), *[(follow, fd) for fd in readers])
     assert all(content(path) == b"x" * (1 + sum(appended)) for path in paths)
 
 
-def trailed():
-    """The same through pages, where he may come to its end too early, or find zeros there."""
-    followed(at_once=False)
+def reread(name, change):
+    """Who reads a file that another host changes so finds no byte that it never had."""
+    paths = make(name, b"x")
+
+    def write():
+        for _ in rounds():
+            change(paths[0], b"x" * random.randrange(random.choice([PAGE, 9 * PAGE, 99 * PAGE])))
+            time.sleep(random.random() / 500)
+
+    def read(reopens):
+        fd = os.open(paths[1], os.O_RDONLY)
+        for _ in rounds():
+            data = content(paths[1]) if reopens else os.pread(fd, 1 << 20, 0)
+            assert 0 not in data, (len(data), data.index(0), data.count(0))
+            if random.random() < 0.5:
+                # So pages are asked for at any time.
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+    race((write,), (read, False), (read, False), (read, True))
+
+
+def rewritten():
+    """It is emptied and filled again."""
+
+    def change(path, data):
+        with open(path, "wb") as file:
+            file.write(data)
+
+    reread("rewritten", change)
+
+
+def trimmed():
+    """It is cut anywhere, and grows again."""
+
+    def change(path, data):
+        with open(path, "ab") as file:
+            if random.random() < 0.2:
+                file.truncate(random.randint(0, file.tell()))
+            else:
+                file.write(data[:999])
+
+    reread("trimmed", change)
 
 
 def sought():

@@ -98,6 +98,7 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/crc32c.rs",
     "core/src/crc32c/",
     "hosted/src/disk/ring.rs",
+    "hosted/src/fuse/size.rs",
     "hosted/src/mount/movers/ring.rs",
     "unikernel/",
     "tests/src/region.rs",

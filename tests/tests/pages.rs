@@ -40,12 +40,19 @@ fn maps_shared() -> bool {
 
 #[test]
 fn pages_are_kept_until_anybody_writes() {
-    are_right(["pagecache", "pagecache"], &["kept", "copied", "asynchronous", "trailed"]);
+    are_right(["pagecache", "cache"], &["kept", "copied", "asynchronous"]);
 }
 
 #[test]
 fn a_file_ends_behind_what_another_host_has_appended() {
-    are_right(["cache", "cache"], &["copied", "followed", "sought"]);
+    for option in ["cache", "nopagecache"] {
+        are_right([option; 2], &["copied", "followed", "sought", "grown", "forbidden"]);
+    }
+}
+
+#[test]
+fn a_file_that_another_host_shortens_has_no_zeros_behind_its_end() {
+    are_right(["cache", "cache"], &["rewritten", "trimmed"]);
 }
 
 #[test]
@@ -56,7 +63,7 @@ fn what_is_under_way_together_changes_nothing_that_programs_see() {
 #[test]
 fn two_hosts_store_into_one_page_and_lose_nothing() {
     if maps_shared() {
-        are_right(["pagecache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
+        are_right(["cache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
     }
 }
 
@@ -84,7 +91,7 @@ fn pages_go_with_the_lease() {
     let (writer, at) = volume.mount("at");
     fs::write(at.join("file"), "x").unwrap();
     writer.stop();
-    let (_mount, at) = volume.mount_with("at", "pagecache,noserver=eio:3");
+    let (_mount, at) = volume.mount_with("at", "noserver=eio:3");
     let (file, copy) = (File::open(at.join("file")).unwrap(), tempfile::tempfile().unwrap());
     // It asks for no attributes, whose time would end.
     let send = || sendfile(&copy, &file, Some(&mut 0), 1);

@@ -300,6 +300,8 @@ pub struct Task {
     sync: Option<u64>,
     /// A handle that is closed when it ends: it has opened it, or is to close it.
     opened: Option<Handle>,
+    /// See [`size`](Self::size).
+    size: Option<u64>,
 }
 
 impl Task {
@@ -341,6 +343,7 @@ impl Task {
             refused: None,
             sync: None,
             opened: None,
+            size: None,
         }
     }
 
@@ -381,6 +384,12 @@ impl Task {
         }
         let nothing = if moved && !reads { OpError::Io } else { OpError::Interrupted };
         (!self.changed).then_some(Err(nothing))
+    }
+
+    /// How long the file was when it last ran, if it opens or reads one.
+    #[must_use]
+    pub fn size(&self) -> Option<u64> {
+        self.size
     }
 
     /// Whether it has truncated a file that was there before.

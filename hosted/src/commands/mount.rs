@@ -100,8 +100,7 @@ const VALID_PART: u32 = 3;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// nocache, to have the kernel ask each time, not remember until another host changes something;
-/// pagecache, to have files that this host only reads read from the kernel's memory, where one that
-/// another host resizes just then may seem to have its old size;
+/// nopagecache, to have each read come to the mount, and none be answered from the kernel's memory;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
@@ -712,7 +711,7 @@ fn attach(
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
         idmap: parsed.idmap,
-        caching: match (parsed.cache, parsed.page_cache || parsed.snapshot) {
+        caching: match (parsed.cache, parsed.page_cache) {
             (false, _) => fuse::Caching::Drops,
             (true, false) => fuse::Caching::Keeps,
             (true, true) => fuse::Caching::Reads,

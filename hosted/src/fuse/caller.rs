@@ -102,12 +102,15 @@ fn waits_elsewhere(pid: u32) -> bool {
     is_elsewhere(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
 }
 
-/// Whether a stack is whole and has no function of FUSE, but those that lock a file to write.
+/// Whether a stack is whole and has no function of FUSE, but those in which a call begins that
+/// waits for a file, or for a page.
 fn is_elsewhere(stack: &str) -> bool {
     /// The kernel tells 64 at most.
     const FRAMES: usize = 60;
     let is_harmless = |frame: &str| {
-        frame.contains("+0x") && (!frame.contains("fuse") || frame.contains("_write_iter+"))
+        let begins = ["_write_iter+", "_read_iter+", "_splice_read+"];
+        let begins = begins.iter().any(|name| frame.contains(name));
+        frame.contains("+0x") && (!frame.contains("fuse") || begins)
     };
     (2..FRAMES).contains(&stack.lines().count()) && stack.lines().all(is_harmless)
 }
@@ -131,6 +134,18 @@ pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
     // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
     // nothing but pages, which no signal disturbs.
     await_threads(pids, b"RD")
+}
+
+/// Whether the thread waits where no signal wakes it.
+#[must_use]
+pub fn is_stuck(pid: u32) -> bool {
+    state(pid) == Some(b'D')
+}
+
+/// Whether it may do so with an answer in its hands.
+#[must_use]
+pub fn is_hearing(pid: u32) -> bool {
+    is_stuck(pid) && !waits_elsewhere(pid)
 }
 
 /// Waits until threads have slept, or run for a while, as far as that can be seen.
@@ -304,6 +319,7 @@ mod tests {
         let waits =
             |at: &str| is_elsewhere(&format!("[<0>] {at}\n[<0>] do_syscall_64+0x55/0xb0\n"));
         assert!(waits("iterate_dir+0x1/0x2") && waits("fuse_file_write_iter+0x1/0x2 [fuse]"));
+        assert!(waits("fuse_file_read_iter+0x1/0x2") && !waits("fuse_change_attributes+0x1/0x2"));
         assert!(!waits("fuse_iget+0x1/0x2") && !waits("0xffffffff81000000") && !is_elsewhere(""));
     }
 

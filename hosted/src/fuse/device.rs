@@ -42,7 +42,9 @@ const READERS: usize = 4;
 /// The kernel's device, and the requests under way.
 #[derive(Debug)]
 pub(super) struct Device {
-    fd: OwnedFd,
+    pub(super) fd: OwnedFd,
+    /// The minor number of the mount's files.
+    pub(super) number: u32,
     in_flight: Mutex<BTreeMap<u64, Form>>,
     /// The kernel can be told that a name has expired.
     pub(super) expires: AtomicBool,
@@ -146,6 +148,19 @@ impl Replies {
         self.0.in_flight().get(&id.0) == Some(&Form::Direct)
     }
 
+    /// Whether it is an ioctl, whose answer has no attributes.
+    #[must_use]
+    pub fn is_ioctl(&self, id: RequestId) -> bool {
+        matches!(self.0.in_flight().get(&id.0), Some(Form::Ioctl(_)))
+    }
+
+    /// Where the kernel takes a write to begin. An append goes to the file's true end instead.
+    #[must_use]
+    pub fn written_at(&self, id: RequestId) -> Option<u64> {
+        let Some(&Form::Written(at)) = self.0.in_flight().get(&id.0) else { return None };
+        Some(at)
+    }
+
     /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
         if self.0.in_flight().remove(&id.0).is_none() {
@@ -207,6 +222,7 @@ impl Mount {
         let (fd, point) = mounting::attach(at, options)?;
         let device = Arc::new(Device {
             fd,
+            number: point.number(),
             in_flight: Mutex::default(),
             expires: AtomicBool::new(false),
             caching: options.caching,

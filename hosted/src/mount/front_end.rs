@@ -12,6 +12,8 @@ use super::movers::{Leave, Movers};
 use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Facts, Tally};
+use super::sizes::Sizes;
+use super::watch::Watch;
 use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_member};
 use crate::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
@@ -26,6 +28,7 @@ use outrider_core::lock::client::View;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_hal::Instant;
 use paging::Paging;
+use sizing::Sizing;
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
@@ -35,6 +38,7 @@ use std::thread::JoinHandle;
 
 mod owners;
 mod paging;
+mod sizing;
 mod telling;
 mod transfers;
 
@@ -57,9 +61,36 @@ struct Pending {
     /// Where it changes names.
     dirs: [Option<Ino>; 2],
     paging: Paging,
+    sizing: Sizing,
     signal: Signal,
     /// As what it is counted, if it is.
     counted: Option<Counted>,
+}
+
+impl Pending {
+    /// Of a request that has nothing to do with what the kernel keeps.
+    fn new(pid: u32, what: What, counted: Option<Counted>) -> Pending {
+        let (subject, paging, sizing) = (Subject::None, Paging::None, Sizing::None);
+        Pending {
+            pid,
+            what,
+            subject,
+            dirs: [None; 2],
+            paging,
+            sizing,
+            signal: Signal::None,
+            counted,
+        }
+    }
+}
+
+/// A request that is over, but for writing its answer.
+struct Ended {
+    id: RequestId,
+    pending: Pending,
+    result: Result<Reply, OpError>,
+    lent: Option<Lent<Piece>>,
+    valid: Valid,
 }
 
 /// Whether a signal has come for who waits for a request.
@@ -142,6 +173,8 @@ pub struct FrontEnd<H: CoreHandle> {
     failed_writes: FailedWrites,
     beliefs: Beliefs,
     pages: Mutex<Pages>,
+    sizes: Mutex<Sizes<Ended>>,
+    watch: Watch,
     droppers: Crew,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Requests end with an error instead of waiting.
@@ -179,6 +212,8 @@ impl<H: CoreHandle> FrontEnd<H> {
             failed_writes: FailedWrites::default(),
             beliefs: Beliefs::default(),
             pages: Mutex::default(),
+            sizes: Mutex::new(Sizes::new()),
+            watch: Watch::default(),
             droppers,
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
@@ -209,6 +244,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                 ended.into_iter().for_each(|id| this.give_up(id));
             }
         })?;
+        front_end.spawn("watch".to_owned(), Self::keep_watch)?;
         Ok(front_end)
     }
 
@@ -236,6 +272,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.movers.close();
         self.interrupts.close();
         self.beliefs.close();
+        self.watch.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
             // A thread that panicked has been reported by the panic itself.
             let _ = thread.join();
@@ -332,6 +369,9 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Takes what the core wants the kernel to forget. Doesn't wait.
     pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
         for recall in recalls {
+            if recall.pages.is_some_and(|kept| !kept.reads()) {
+                self.watch.lose(recall.name);
+            }
             match recall.pages.map(|kept| locked(&self.pages).recall(recall, kept)) {
                 Some(next) => self.hand_on(next),
                 None => self.beliefs.recall(recall),
@@ -436,16 +476,24 @@ impl<H: CoreHandle> FrontEnd<H> {
         counted: Option<Counted>,
     ) {
         let (pid, mut subject) = (request.caller.pid, Subject::of(&request.op));
-        if let Op::Release { ino, handle } = request.op
-            && locked(&self.pages).close(ino, handle).is_some_and(|access| access.writes())
-        {
-            subject = Subject::Close(ino);
+        if let Op::Release { ino, handle } = request.op {
+            let access = locked(&self.pages).close(ino, handle);
+            if access.is_some() {
+                locked(&self.sizes).close(ino);
+            }
+            if access.is_some_and(|access| access.writes()) {
+                subject = Subject::Close(ino);
+            }
+        } else if let Op::Getattr { ino } = request.op {
+            locked(&self.pages).note_reader(ino, pid);
         }
         self.beliefs.begin(&subject);
-        let (signal, paging) = (Signal::None, Paging::of(&request.op));
+        let (paging, sizing) = (Paging::of(&request.op), Sizing::of(&request.op));
         let dirs = request.op.changed_dirs();
-        locked(&self.pending)
-            .insert(id, Pending { pid, what, subject, dirs, paging, signal, counted });
+        locked(&self.pending).insert(
+            id,
+            Pending { subject, dirs, paging, sizing, ..Pending::new(pid, what, counted) },
+        );
         if let Paging::WritesBack(ino) = paging
             && self.replies.get().is_some_and(Replies::writes_copies)
             && locked(&self.pages).is_late(&request.op)
@@ -500,10 +548,18 @@ impl<H: CoreHandle> FrontEnd<H> {
             lent.into_iter().for_each(|lent| self.give(lent.buf));
             return self.begin_as(id, request, what, pending.counted);
         }
-        if let Some(counted) = pending.as_ref().and_then(|pending| pending.counted) {
-            self.tally.note_answer(&counted);
+        match pending {
+            Some(pending) => self.answer_sized(Ended { id, pending, result, lent, valid }),
+            None => lent.into_iter().for_each(|lent| self.give(lent.buf)),
         }
-        if let (Some(pending), Some(replies)) = (pending, self.replies.get()) {
+    }
+
+    /// Writes an answer that waits for nothing more.
+    fn answer(&self, Ended { id, pending, result, lent, valid }: Ended) {
+        if let Some(counted) = &pending.counted {
+            self.tally.note_answer(counted);
+        }
+        if let Some(replies) = self.replies.get() {
             let next = self.note_paging(replies, (id, pending.pid), pending.paging, &result);
             self.reply(replies, id, result, lent.as_ref(), pending, valid);
             // Each would end below this call, and let the next go.
@@ -695,15 +751,7 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
 
     fn handle_lock(&self, id: RequestId, pid: u32, want: Want, lock: &FileLock) {
         self.has_locked.store(true, Ordering::SeqCst);
-        let pending = Pending {
-            pid,
-            what: What::Lock,
-            subject: Subject::None,
-            dirs: [None; 2],
-            paging: Paging::None,
-            signal: Signal::None,
-            counted: Some(self.tally.note_lock()),
-        };
+        let pending = Pending::new(pid, What::Lock, Some(self.tally.note_lock()));
         locked(&self.pending).insert(id, pending);
         if self.is_failing() && want != Want::Give {
             return self.finish(id, Err(OpError::Io), None);

@@ -83,7 +83,7 @@ impl Default for MountOptions {
             fence: None,
             witness: true,
             cache: true,
-            page_cache: false,
+            page_cache: true,
             idmap: false,
             metrics: None,
             tells_from: None,

@@ -28,8 +28,8 @@ use crate::fuse::{Buffer, Caching};
 use noted::Noted;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
-use outrider_core::lock::Mode;
 use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
@@ -64,8 +64,6 @@ pub(super) struct DroppingId(u64);
 pub(super) struct Attempt {
     pub(super) ino: Ino,
     pub(super) ranges: Vec<Range<u64>>,
-    /// Threads that must run on afterwards.
-    pub(super) readers: Vec<u32>,
     /// They may have been stored into.
     pub(super) stored: bool,
 }
@@ -111,37 +109,24 @@ impl Entry {
     }
 }
 
-/// Which of a file's pages ends in zeros that are not the file's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum LastPage {
-    #[default]
-    None,
-    At(u64),
-    /// They were read before it was opened.
-    Unknown,
-}
-
 /// A file that is open.
 #[derive(Debug, Default)]
 struct File {
-    handles: BTreeMap<Handle, (OpenAccess, Caching)>,
-    /// How many of them write; read, too; and read through pages.
+    handles: BTreeMap<Handle, OpenAccess>,
+    /// How many of them write; and read, too.
     writing: usize,
     storing: usize,
-    cached: usize,
     readers: VecDeque<u32>,
-    last_page: LastPage,
+    /// Where pages may have zeros that are not the file's: anywhere, if they were read before it
+    /// was opened.
+    padding: Option<Range<u64>>,
     line: Vec<Entry>,
 }
 
 impl File {
     /// The counts to which such a handle belongs.
-    fn counts(&mut self, access: OpenAccess, caching: Caching) -> impl Iterator<Item = &mut usize> {
-        let counts = [
-            (&mut self.writing, access.writes()),
-            (&mut self.storing, may_store(access)),
-            (&mut self.cached, caching == Caching::Reads),
-        ];
+    fn counts(&mut self, access: OpenAccess) -> impl Iterator<Item = &mut usize> {
+        let counts = [(&mut self.writing, access.writes()), (&mut self.storing, may_store(access))];
         counts.into_iter().filter_map(|(count, belongs)| belongs.then_some(count))
     }
 
@@ -149,14 +134,6 @@ impl File {
         if pid != 0 && !self.readers.contains(&pid) {
             self.readers.truncate(READERS_MAX - 1);
             self.readers.push_front(pid);
-        }
-    }
-
-    fn has_last_page(&self, range: &Range<u64>) -> bool {
-        match self.last_page {
-            LastPage::None => false,
-            LastPage::At(end) => range.contains(&end),
-            LastPage::Unknown => true,
         }
     }
 }
@@ -191,8 +168,8 @@ impl Pages {
         } else {
             most
         };
-        file.handles.insert(handle, (access, caching));
-        file.counts(access, caching).for_each(|count| *count += 1);
+        file.handles.insert(handle, access);
+        file.counts(access).for_each(|count| *count += 1);
         if caching == Caching::Reads {
             file.note_reader(pid);
         }
@@ -202,10 +179,35 @@ impl Pages {
     /// It is closed; for what it was open.
     pub(super) fn close(&mut self, ino: Ino, handle: Handle) -> Option<OpenAccess> {
         let file = self.files.get_mut(&ino)?;
-        let (access, caching) = file.handles.remove(&handle)?;
-        file.counts(access, caching).for_each(|count| *count -= 1);
+        let access = file.handles.remove(&handle)?;
+        file.counts(access).for_each(|count| *count -= 1);
         self.tidy(ino);
         Some(access)
+    }
+
+    /// A thread asks for the attributes of a file, as it does before it reads pages.
+    pub(super) fn note_reader(&mut self, ino: Ino, pid: u32) {
+        if let Some(file) = self.files.get_mut(&ino).filter(|at| at.handles.len() > at.writing) {
+            file.note_reader(pid);
+        }
+    }
+
+    /// The threads that are known to read its pages.
+    pub(super) fn readers(&self, ino: Ino) -> Vec<u32> {
+        self.files.get(&ino).map(|file| file.readers.clone().into()).unwrap_or_default()
+    }
+
+    /// The files under a lock that are open for reading.
+    pub(super) fn readable_under(&self, name: &LockName) -> Vec<Ino> {
+        let Scope::Group(first) = name.scope() else { return Vec::new() };
+        let open = self.files.range(first..Ino(first.0 + GROUP_KEYS)).map(|(ino, _)| *ino);
+        open.filter(|ino| self.readable_by(*ino).is_some()).collect()
+    }
+
+    /// A handle by which the file can be read.
+    pub(super) fn readable_by(&self, ino: Ino) -> Option<Handle> {
+        let mut handles = self.files.get(&ino)?.handles.iter();
+        handles.find(|(_, at)| **at == OpenAccess::Read || may_store(**at)).map(|(at, _)| *at)
     }
 
     /// The file in whose line such a request must stand.
@@ -231,9 +233,7 @@ impl Pages {
                 file.note_reader(request.caller.pid);
                 (Act::Asks { stores: *stores }, whole_pages(*at, *len))
             }
-            Op::Write { at: WriteAt::Offset(at), len, .. }
-                if file.last_page != LastPage::Unknown =>
-            {
+            Op::Write { at: WriteAt::Offset(at), len, .. } if file.padding != Some(ALL) => {
                 (Act::Writes, whole_pages(*at, *len))
             }
             _ => (Act::Writes, ALL),
@@ -276,7 +276,8 @@ impl Pages {
             && let Some(end) = bytes.map(|bytes| range.start + u64::from(bytes))
             && end < range.end
         {
-            file.last_page = LastPage::At(end);
+            let before = file.padding.take().unwrap_or(end..end);
+            file.padding = Some(before.start.min(end)..before.end.max(range.end));
         }
         let next = self.advance(ino);
         self.tidy(ino);
@@ -305,7 +306,7 @@ impl Pages {
         *is_due = false;
         let ino = *files.last()?;
         let stored = self.noted.has_stored(ino);
-        let mut attempt = Attempt { ino, stored, ranges: vec![range.clone()], readers: Vec::new() };
+        let mut attempt = Attempt { ino, stored, ranges: vec![range.clone()] };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
         let waits = |entry: &&Entry| match entry.act {
             Act::Asks { .. } => true,
@@ -315,10 +316,16 @@ impl Pages {
         };
         let asked = file.line.iter().filter(waits).map(|entry| entry.range.clone());
         attempt.ranges = without(range, asked.collect());
-        if file.cached > 0 && file.has_last_page(range) {
-            attempt.readers.extend(&file.readers);
-        }
         Some(attempt)
+    }
+
+    /// Threads that must run on when an attempt at this file has dropped its pages.
+    pub(super) fn awaited(&self, id: DroppingId, ino: Ino) -> Vec<u32> {
+        let padding = self.files.get(&ino).and_then(|file| file.padding.as_ref());
+        match padding.zip(self.droppings.get(&id)) {
+            Some((padding, dropping)) if meet(padding, &dropping.range) => self.readers(ino),
+            _ => Vec::new(),
+        }
     }
 
     /// Whether no attempt at this file has got through yet.
@@ -334,8 +341,8 @@ impl Pages {
             if *range == ALL {
                 self.noted.remove(ino);
             }
-            if let Some(file) = self.files.get_mut(&ino).filter(|file| file.has_last_page(range)) {
-                file.last_page = LastPage::None;
+            if let Some(file) = self.files.get_mut(&ino) {
+                file.padding.take_if(|at| range.start <= at.start && at.end <= range.end);
             }
         }
         self.go_on(id)
@@ -395,9 +402,9 @@ impl Pages {
     }
 
     fn file(&mut self, ino: Ino) -> &mut File {
-        self.files.entry(ino).or_insert_with(|| {
-            let last_page = if self.noted.has(ino) { LastPage::Unknown } else { LastPage::None };
-            File { last_page, ..File::default() }
+        self.files.entry(ino).or_insert_with(|| File {
+            padding: self.noted.has(ino).then_some(ALL),
+            ..File::default()
         })
     }
 

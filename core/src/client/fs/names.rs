@@ -515,6 +515,7 @@ impl Run<'_, '_, '_, '_> {
             OpenAccess::Execute => SEARCH,
         };
         self.may(&inode, if how.truncate { mask | WRITE } else { mask })?;
+        self.task.size = Some(if how.truncate { 0 } else { inode.size });
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {

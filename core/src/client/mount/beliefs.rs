@@ -198,6 +198,7 @@ impl Mount<'_> {
             (_, _) => (Duration::ZERO, Duration::ZERO),
         };
         let attributes = if body.has_awaited_lock { Duration::ZERO } else { attributes };
-        Valid { names: if names > BRIEF { names } else { Duration::ZERO }, attributes, recalled }
+        let names = if names > BRIEF { names } else { Duration::ZERO };
+        Valid { names, attributes, recalled, order: self.counters.runs, size: body.task.size() }
     }
 }

@@ -19,6 +19,10 @@ pub struct Valid {
     /// [`Recall::number`](crate::lock::client::beliefs::Recall). None if it was made under no
     /// lock.
     pub recalled: Option<u64>,
+    /// Of two answers, the one with the higher number has seen the later state.
+    pub order: u64,
+    /// How long the file was that it has opened or read.
+    pub size: Option<u64>,
 }
 
 impl Valid {
@@ -36,7 +40,8 @@ impl Valid {
     pub fn heard_at(self, recalled: u64) -> Valid {
         match self.recalled {
             Some(before) if before < recalled => {
-                Valid { recalled: Some(recalled), ..Valid::default() }
+                let (names, attributes) = (Duration::ZERO, Duration::ZERO);
+                Valid { names, attributes, recalled: Some(recalled), ..self }
             }
             Some(_) | None => self,
         }

@@ -4,10 +4,11 @@
 //! What this module deliberately doesn't know: which pages, and why.
 
 use super::{Core, CoreHandle, FrontEnd, Pending, Waiting, locked};
-use crate::fuse::{Replies, have_run};
+use crate::fuse::{Caching, Replies, have_run};
 use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId, WriteAt};
 use outrider_core::format::Ino;
+use outrider_core::lock::LockName;
 use std::time::Duration;
 
 /// How long an attempt has before another thread makes one. Pages are asked for in bursts, and each
@@ -53,9 +54,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         paging: Paging,
         result: &Result<Reply, OpError>,
     ) -> Vec<Next> {
-        let open = |file, access| {
+        let open = |file: (Ino, _), access| {
             let caching = locked(&self.pages).open(file, access, pid, replies.caching());
             replies.open_with(id, caching);
+            if replies.caching() != Caching::Drops {
+                self.watch.add(LockName::inode(file.0));
+            }
             Vec::new()
         };
         match (paging, result) {
@@ -107,7 +111,7 @@ impl<H: CoreHandle> FrontEnd<H> {
     }
 
     fn attempt(&self, id: DroppingId) -> Option<Next> {
-        let Attempt { ino, ranges, readers, stored } = locked(&self.pages).attempt(id)?;
+        let Attempt { ino, ranges, stored } = locked(&self.pages).attempt(id)?;
         let replies = self.replies.get()?;
         for range in ranges {
             // It fails when the connection has ended: nothing more can be done then.
@@ -119,6 +123,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         if stored && replies.writes_copies() {
             self.await_copies(replies, ino);
         }
+        let readers = locked(&self.pages).awaited(id, ino);
         have_run(readers);
         locked(&self.pages).dropped(id, ino)
     }

@@ -72,7 +72,7 @@ fn no_page_is_there_while_it_is_written_past() {
     assert!(enter(pages, 2, write).is_empty() && ask(pages, 3, 0).is_empty());
     assert!(matches!(ask(pages, 4, 1)[..], [Next::Submit(RequestId(4), _)]), "other pages");
     let id = attempted(&answer(pages, 1));
-    assert_eq!(pages.attempt(id).unwrap().readers, [READER], "it is the last page");
+    assert_eq!(pages.awaited(id, FILE), [READER], "it is the last page");
     assert!(matches!(pages.dropped(id, FILE), Some(Next::Submit(RequestId(2), _))));
     assert!(matches!(answer(pages, 2)[..], [Next::Submit(RequestId(3), _)]));
 }

@@ -1,0 +1,362 @@
+//! Which size the kernel may know of each open file, and which answers wait until that is put
+//! right. It reads through pages, and asynchronously, up to that size; and it throws a new one away
+//! if anything has happened to the inode since it asked.
+//!
+//! ```text
+//!   core -- answer --+-- the kernel's size will do ----------------------------------+--> kernel
+//!                    +-- it may be too small --> held: cutters have heard, raised ---+
+//!                    +-- too large for pages --> held: lowered ----------------------+
+//! ```
+//!
+//! # Invariants
+//!
+//! * The kernel's size lies between `least` and `most`, once all have heard their answers.
+//! * Who hears of a file, or gets data of it, finds the kernel's size no smaller than the file was.
+//! * Pages that end in zeros are given only when the kernel's size doesn't reach those.
+//! * A thread that enters another size than the kernel had is a *cutter*: it then clears the page
+//!   behind that size, however long it must wait for that page. The size grows only when cutters
+//!   have heard. Reads of pages don't wait for one who may be waiting for them.
+//! * No size is set while one is being raised, which could come later.
+//! * Raising has the kernel throw away the answer that has waited for it. So it is not done for one
+//!   that may bring other rights than the kernel knows.
+//! * While an answer is held, a job is at work for it.
+//!
+//! What this module deliberately doesn't know: threads, the kernel, the core.
+
+use outrider_core::format::Ino;
+use std::collections::{BTreeMap, VecDeque};
+
+#[cfg(test)]
+mod tests;
+
+/// Of so many files that aren't open it is remembered what the kernel was told. One may be opened
+/// next, and have changed in between.
+const RECENT: usize = 4093;
+/// Cutters that are remembered of one file.
+const CUTTERS_MAX: usize = 32;
+
+/// Permissions, owner and group.
+pub(super) type Rights = (u16, u32, u32);
+
+/// What an answer does with the size of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Act {
+    /// It tells it, with the other attributes. If it is prompt, no recall has come in between.
+    Tells { rights: Rights, is_prompt: bool },
+    /// The kernel takes it in any case.
+    Sets,
+    /// The kernel takes it if it knows a smaller one. The file may be longer.
+    Extends,
+    /// It opens a file that has it.
+    Opens { writes: bool },
+    /// It reads one, past the pages.
+    Reads,
+    /// It reads pages, which may end in zeros.
+    ReadsPages { is_short: bool },
+}
+
+/// What an answer has to do with one file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Mention {
+    pub(super) ino: Ino,
+    pub(super) size: u64,
+    pub(super) act: Act,
+}
+
+/// An answer to a thread.
+#[derive(Debug)]
+pub(super) struct Answer<T> {
+    pub(super) pid: u32,
+    pub(super) mentions: Vec<Mention>,
+    pub(super) body: T,
+}
+
+/// What a thread that may wait is to do, and to [report](Sizes::report) of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Job {
+    /// To [raise](Sizes::raise) the size.
+    Raise(Ino),
+    /// To lower it, for this thread.
+    Lower(Ino, u32),
+}
+
+/// How far a job has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Report {
+    /// A cutter waits for a page.
+    CutterWaits,
+    /// The kernel's size is this at least. The job is over.
+    Raised(u64),
+    /// This thread is about to ask for the size.
+    Asks(u32),
+    /// The kernel's size is the file's at most, or nothing can be done. The job is over.
+    Lowered,
+}
+
+/// What the kernel knows of a file.
+#[derive(Debug, Clone, Copy)]
+struct Known {
+    least: u64,
+    most: u64,
+    rights: Option<Rights>,
+}
+
+impl Known {
+    fn exactly(size: u64) -> Known {
+        Known { least: size, most: size, rights: None }
+    }
+
+    fn may_be(&mut self, size: u64) {
+        (self.least, self.most) = (self.least.min(size), self.most.max(size));
+    }
+
+    fn tell_rights(&mut self, rights: Rights, is_prompt: bool) {
+        self.rights = Some(rights).filter(|rights| is_prompt || self.rights == Some(*rights));
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Raising {
+    No,
+    Due,
+    CutterWaits,
+    UnderWay,
+}
+
+/// A file that is open.
+#[derive(Debug)]
+struct File {
+    opens: usize,
+    /// The newest size that the core has seen, and the order of that answer.
+    size: u64,
+    order: u64,
+    known: Known,
+    /// Somebody may read through pages.
+    is_paged: bool,
+    cutters: VecDeque<u32>,
+    raising: Raising,
+    is_lowering: bool,
+    /// The thread that asks for that.
+    asker: Option<u32>,
+}
+
+impl File {
+    /// The core has made an answer.
+    fn see(&mut self, pid: u32, order: u64, Mention { size, act, .. }: Mention) {
+        if act != Act::Extends && order >= self.order {
+            (self.size, self.order) = (size, order);
+            self.known.may_be(size);
+        }
+        self.opens += usize::from(matches!(act, Act::Opens { .. }));
+        self.is_paged |= matches!(act, Act::Opens { writes: false } | Act::ReadsPages { .. });
+        // Who waits for this has heard what came before. Nobody need be waiting for the others.
+        if matches!(act, Act::Tells { .. } | Act::Sets | Act::Opens { .. }) {
+            self.cutters.retain(|cutter| *cutter != pid);
+        }
+    }
+
+    /// The job that an answer waits for.
+    fn awaits(&self, pid: u32, Mention { ino, size, act }: Mention) -> Option<Job> {
+        let is_small = self.known.least < size.min(self.size);
+        let waits = match act {
+            Act::Tells { .. } if self.asker == Some(pid) => false,
+            Act::Tells { rights, .. } if self.known.rights == Some(rights) => {
+                is_small || self.raising == Raising::UnderWay
+            }
+            Act::Tells { .. } | Act::Sets => self.raising == Raising::UnderWay,
+            Act::Extends => self.is_paged && self.known.least < size && self.has_cutters(),
+            Act::Opens { .. } | Act::Reads => is_small,
+            Act::ReadsPages { is_short: true } if self.raising == Raising::UnderWay => true,
+            Act::ReadsPages { is_short: true } if self.known.most > self.size => {
+                return Some(Job::Lower(ino, pid));
+            }
+            Act::ReadsPages { .. } => is_small && self.raising != Raising::CutterWaits,
+        };
+        waits.then_some(Job::Raise(ino))
+    }
+
+    fn has_cutters(&self) -> bool {
+        !self.cutters.is_empty() || self.raising != Raising::No
+    }
+
+    /// Says whether the job is a new one.
+    fn begin(&mut self, job: Job) -> bool {
+        match job {
+            Job::Raise(_) if self.raising == Raising::No => self.raising = Raising::Due,
+            Job::Lower(..) if !self.is_lowering => self.is_lowering = true,
+            Job::Raise(_) | Job::Lower(..) => return false,
+        }
+        true
+    }
+
+    /// An answer is being written.
+    fn write(&mut self, pid: u32, Mention { size, act, .. }: Mention) {
+        let known = &mut self.known;
+        match act {
+            // Beside readers of pages it counts that the thread may not have heard yet.
+            Act::Sets if !self.is_paged => (known.least, known.most) = (size, size),
+            Act::Extends => {
+                known.most = known.most.max(size);
+                known.least = known.least.max(if self.is_paged { 0 } else { size });
+            }
+            Act::Tells { .. } | Act::Sets => {
+                known.may_be(size);
+                if known.least < known.most {
+                    self.cutters.truncate(CUTTERS_MAX - 1);
+                    self.cutters.push_front(pid);
+                }
+            }
+            Act::Opens { .. } | Act::Reads | Act::ReadsPages { .. } => {}
+        }
+        if let Act::Tells { rights, is_prompt } = act {
+            known.tell_rights(rights, is_prompt);
+        }
+    }
+}
+
+/// The sizes that one kernel knows, and the answers that wait.
+#[derive(Debug)]
+pub(super) struct Sizes<T> {
+    files: BTreeMap<Ino, File>,
+    /// Each inode has one place here, which it shares with others.
+    recent: Vec<Option<(Ino, Known)>>,
+    held: Vec<Answer<T>>,
+}
+
+impl<T> Sizes<T> {
+    pub(super) fn new() -> Sizes<T> {
+        Sizes { files: BTreeMap::new(), recent: vec![None; RECENT], held: Vec::new() }
+    }
+
+    /// Takes an answer that has this [order](outrider_core::client::op::Valid::order). Gives it
+    /// back if it is to be written now; else a job, unless that is at work.
+    pub(super) fn enter(&mut self, order: u64, answer: Answer<T>) -> Result<T, Option<Job>> {
+        for mention in &answer.mentions {
+            if matches!(mention.act, Act::Opens { .. }) {
+                self.open(mention);
+            }
+            if let Some(file) = self.files.get_mut(&mention.ino) {
+                file.see(answer.pid, order, *mention);
+            }
+        }
+        self.pass(answer)
+    }
+
+    /// A handle of the file is closed.
+    pub(super) fn close(&mut self, ino: Ino) {
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.opens = file.opens.saturating_sub(1);
+            self.tidy(ino);
+        }
+    }
+
+    /// How long an open file was when it was seen last.
+    pub(super) fn size(&self, ino: Ino) -> Option<u64> {
+        self.files.get(&ino).map(|file| file.size)
+    }
+
+    /// The size to which the kernel's is to be raised now; or cutters who must hear first.
+    pub(super) fn raise(&mut self, ino: Ino) -> Result<u64, Vec<u32>> {
+        let file = self.at_work(ino);
+        if !file.cutters.is_empty() {
+            return Err(std::mem::take(&mut file.cutters).into());
+        }
+        file.raising = Raising::UnderWay;
+        Ok(file.size)
+    }
+
+    /// Takes what a job says. Gives the answers that are to be written, and jobs for after that.
+    pub(super) fn report(&mut self, ino: Ino, report: Report) -> (Vec<T>, Vec<Job>) {
+        let file = self.at_work(ino);
+        match report {
+            Report::CutterWaits => file.raising = Raising::CutterWaits,
+            Report::Raised(size) => {
+                file.raising = Raising::No;
+                file.known.least = file.known.least.max(size.min(file.size));
+                file.known.most = file.known.most.max(size);
+            }
+            Report::Asks(pid) => file.asker = Some(pid),
+            Report::Lowered => {
+                (file.is_lowering, file.asker, file.known.most) = (false, None, file.size);
+            }
+        }
+        let (mut answers, mut jobs) = (Vec::new(), Vec::new());
+        for answer in std::mem::take(&mut self.held) {
+            match self.pass(answer) {
+                Ok(body) => answers.push(body),
+                Err(job) => jobs.extend(job),
+            }
+        }
+        self.tidy(ino);
+        (answers, jobs)
+    }
+
+    fn pass(&mut self, answer: Answer<T>) -> Result<T, Option<Job>> {
+        for mention in &answer.mentions {
+            if let Some(file) = self.files.get_mut(&mention.ino)
+                && let Some(job) = file.awaits(answer.pid, *mention)
+            {
+                self.held.push(answer);
+                return Err(file.begin(job).then_some(job));
+            }
+        }
+        for mention in answer.mentions {
+            match self.files.get_mut(&mention.ino) {
+                Some(file) => file.write(answer.pid, mention),
+                None => self.remember(&mention),
+            }
+        }
+        Ok(answer.body)
+    }
+
+    fn open(&mut self, mention: &Mention) {
+        let known = self.remembered(mention);
+        self.files.entry(mention.ino).or_insert(File {
+            opens: 0,
+            size: mention.size,
+            order: 0,
+            known,
+            is_paged: false,
+            cutters: VecDeque::new(),
+            raising: Raising::No,
+            is_lowering: false,
+            asker: None,
+        });
+    }
+
+    /// An answer is being written about a file that isn't open.
+    fn remember(&mut self, mention: &Mention) {
+        let mut known = self.remembered(mention);
+        known.may_be(mention.size);
+        if let Act::Tells { is_prompt: true, .. } | Act::Sets = mention.act {
+            known = Known::exactly(mention.size);
+        }
+        if let Act::Tells { rights, is_prompt } = mention.act {
+            known.tell_rights(rights, is_prompt);
+        }
+        self.recent[place(mention.ino)] = Some((mention.ino, known));
+    }
+
+    /// What was told long ago still holds, or the kernel would have asked before it opens.
+    fn remembered(&self, mention: &Mention) -> Known {
+        let recent = self.recent[place(mention.ino)].filter(|(ino, _)| *ino == mention.ino);
+        recent.map_or(Known::exactly(mention.size), |(_, known)| known)
+    }
+
+    fn at_work(&mut self, ino: Ino) -> &mut File {
+        self.files.get_mut(&ino).expect("a file stays while it has a job")
+    }
+
+    fn tidy(&mut self, ino: Ino) {
+        if let Some(File { opens: 0, raising: Raising::No, is_lowering: false, known, .. }) =
+            self.files.get(&ino)
+        {
+            self.recent[place(ino)] = Some((ino, *known));
+            self.files.remove(&ino);
+        }
+    }
+}
+
+fn place(ino: Ino) -> usize {
+    (ino.0 % RECENT as u64) as usize
+}

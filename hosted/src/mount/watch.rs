@@ -1,0 +1,117 @@
+//! When the sizes of open files are looked at although nobody asks: some calls end at the size that
+//! the kernel knows without a word to the mount.
+//!
+//! # Invariants
+//!
+//! * A lock under which a file is open is due, or was looked under and hasn't gone since.
+//! * A look takes the lock from who writes under it. So each pause is twice the last one, until the
+//!   lock has stayed for a while.
+//!
+//! What this module deliberately doesn't know: which files are open, and how they are looked at.
+
+use outrider_core::lock::LockName;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The first pause. Most files are closed by its end.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The longest if the last look has found another size; and if not.
+const PAUSE_RESIZED: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+struct Watched {
+    /// When the last look began; none while one is due.
+    looked: Option<Instant>,
+    pause: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Locks {
+    watched: BTreeMap<LockName, Watched>,
+    due: BTreeSet<(Instant, LockName)>,
+    is_closed: bool,
+}
+
+/// The locks, for the thread that looks.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    locks: Mutex<Locks>,
+    news: Condvar,
+}
+
+impl Watch {
+    fn locks(&self) -> MutexGuard<'_, Locks> {
+        // A thread that panicked here has left a look undone at worst.
+        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A file was opened under this lock.
+    pub(super) fn add(&self, name: LockName) {
+        let mut locks = self.locks();
+        if !locks.watched.contains_key(&name) {
+            self.plan(&mut locks, name, PAUSE_MIN);
+        }
+    }
+
+    /// The lock goes, or couldn't be had.
+    pub(super) fn lose(&self, name: LockName) {
+        let mut locks = self.locks();
+        if let Some(&Watched { looked: Some(looked), pause }) = locks.watched.get(&name) {
+            self.plan(&mut locks, name, next_pause(pause, looked.elapsed()));
+        }
+    }
+
+    /// A file under it has another size.
+    pub(super) fn note_resized(&self, name: LockName) {
+        if let Some(watched) = self.locks().watched.get_mut(&name) {
+            watched.pause = watched.pause.min(PAUSE_RESIZED / 2);
+        }
+    }
+
+    /// Waits until a lock is due, and gives what is `open` under it. None when it is closed.
+    pub(super) fn next<T>(&self, open: impl Fn(&LockName) -> Vec<T>) -> Option<Vec<T>> {
+        let mut locks = self.locks();
+        while !locks.is_closed {
+            let now = Instant::now();
+            let left = locks.due.first().map_or(Duration::MAX, |(at, _)| *at - now);
+            if !left.is_zero() {
+                locks =
+                    self.news.wait_timeout(locks, left).unwrap_or_else(PoisonError::into_inner).0;
+            } else if let Some((_, name)) = locks.due.pop_first()
+                && let Some(Watched { pause, .. }) = locks.watched.remove(&name)
+                && let files = open(&name)
+                && !files.is_empty()
+            {
+                locks.watched.insert(name, Watched { looked: Some(now), pause });
+                return Some(files);
+            }
+        }
+        None
+    }
+
+    /// Ends the wait for good.
+    pub(super) fn close(&self) {
+        self.locks().is_closed = true;
+        self.news.notify_all();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.locks().is_closed
+    }
+
+    fn plan(&self, locks: &mut Locks, name: LockName, pause: Duration) {
+        let due = (Instant::now() + pause, name);
+        locks.watched.insert(name, Watched { looked: None, pause });
+        locks.due.insert(due);
+        if locks.due.first() == Some(&due) {
+            self.news.notify_one();
+        }
+    }
+}
+
+/// The pause when a lock goes that was held for so long.
+fn next_pause(last: Duration, held: Duration) -> Duration {
+    if held > PAUSE_RESIZED { PAUSE_MIN } else { (2 * last).min(PAUSE_MAX) }
+}
