@@ -173,6 +173,8 @@ mutants! {
     PagesWaitInFile,
     /// Requests that wait for a lock leave no slot for writing the pages that it waits for.
     NoSlotForPages,
+    /// No more pages are read while a recall of names waits for somebody who waits for one.
+    GraceEndsUnheard,
     /// A block that was read ahead is used although its file's lock was away since.
     AheadOutlivesLock,
     /// It is used although the mount has put zeros there since.

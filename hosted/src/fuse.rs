@@ -63,14 +63,14 @@
 //! # Sizes
 //!
 //! The kernel's idea of a file's end may be old: it is what the last answer said that had
-//! attributes of the file.
+//! attributes of the file, or what it was [raised](Replies::raise_size) to.
 //!
 //! | the kernel goes by it when a program | so |
 //! |---|---|
 //! | appends | the mount places what is appended. The file position after that is still the kernel's: who asks for it (`lseek(fd, 0, SEEK_CUR)`) while another host appends too may be told a smaller number |
 //! | writes with RWF_APPEND to a file that isn't open for appending | the kernel places it, and what another host has appended meanwhile is written over: open the file with O_APPEND |
 //! | writes asynchronously, and fails | it cuts the file back to that size. The mount refuses to, see `mount::failed_writes` |
-//! | copies by sendfile, splice or copy_file_range, or touches a mapping; or reads asynchronously (native AIO, io_uring) past the pages | what another host has appended since isn't read before the file is looked at again, by fstat for instance |
+//! | copies by sendfile, splice or copy_file_range, or touches a mapping; or reads asynchronously (native AIO, io_uring) past the pages | the mount keeps it right, see `mount::sizes` |
 //!
 //! What this module deliberately doesn't know: what a request does.
 
@@ -96,8 +96,8 @@ mod wire;
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
 pub use caller::{
-    Ids, Reach, have_heard, have_run, is_ending, is_hearing, is_member, is_stuck, is_truncating,
-    reach,
+    Ids, Reach, have_cut, have_heard, have_run, is_cutting, is_ending, is_member, is_stuck,
+    is_truncating, reach,
 };
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};

@@ -41,7 +41,8 @@
 //! * [`Mutant::ParkedInRevoke`]: what a kernel asks while the dropping of its pages waits for it.
 //!   A mount has pages dropped while it still serves everybody, so nothing is asked that way.
 //! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
-//!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`]: the kernels there keep no pages.
+//!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`], [`Mutant::GraceEndsUnheard`]: the
+//!   kernels there keep no pages.
 //! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are set aside for
 //!   them, though all hosts there keep what they have read.
 //! * [`Mutant::WriteIntoRead`]: nor for this.
@@ -193,6 +194,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
             (None, Told::Story(stories::MAPPED_AND_WRITTEN))
         }
+        Mutant::GraceEndsUnheard => (None, Told::Story(stories::TOLD_AND_PAGING)),
         Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
             (None, Told::Story(stories::KEPT_AND_CHANGED))
         }

@@ -158,7 +158,7 @@ pub enum Violation {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// As if nothing had come, at most until then.
+    /// As if nothing had come, at most until then; but at least while somebody is hearing.
     Grace { until: Instant },
     /// Pages beyond `to` are forgotten; who reads none is let in.
     Unmapping,
@@ -178,6 +178,8 @@ struct Revoke {
     /// Since the dropping began an operation was let in that `to` doesn't cover, or `to` was
     /// lowered.
     disturbed: bool,
+    /// Until then somebody may not have [heard](LockClient::heard) what was told before it began.
+    hearing: Instant,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -260,7 +262,9 @@ impl Lock {
 
     /// When grace is over although nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
-        if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) }
+        let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
+        let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsUnheard));
+        revoke.map_or(end, |revoke| end.max(revoke.hearing.min(self.recalled_until(to))))
     }
 
     /// What the operations that wait need to be granted, the first of them at least.
@@ -683,7 +687,8 @@ impl<'m> LockClient<'m> {
                 }
             }
             None => {
-                lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false });
+                let hearing = lock.recalled_until(to);
+                lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, hearing });
                 self.revoking.push_back(self.in_revoking, slot);
             }
         }

@@ -93,33 +93,49 @@ fn state(pid: u32) -> Option<u8> {
     stat.get(stat.iter().rposition(|byte| *byte == b')')? + 2).copied()
 }
 
+/// Says by the stack of a thread that it is through with an answer.
+type Sight = fn(&str) -> bool;
+
 /// Whether a thread that no signal wakes is seen to wait where it has no answer in its hands. That
 /// may be behind a request which waits for the very lock. Only user 0 sees it.
-fn waits_elsewhere(pid: u32) -> bool {
+fn waits_elsewhere(pid: u32, is_elsewhere: Sight) -> bool {
     let ran = time_run(pid);
     let stack = fs::read_to_string(format!("/proc/{pid}/stack")).unwrap_or_default();
     // The stack of one that runs means nothing.
-    is_elsewhere(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
+    is_whole(&stack) && is_elsewhere(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
 }
 
-/// Whether a stack is whole and has no function of FUSE, but those in which a call begins that
-/// waits for a file, or for a page.
-fn is_elsewhere(stack: &str) -> bool {
+/// Whether a stack has all its frames, and their names.
+fn is_whole(stack: &str) -> bool {
     /// The kernel tells 64 at most.
     const FRAMES: usize = 60;
-    let is_harmless = |frame: &str| {
-        let begins = ["_write_iter+", "_read_iter+", "_splice_read+"];
-        let begins = begins.iter().any(|name| frame.contains(name));
-        frame.contains("+0x") && (!frame.contains("fuse") || begins)
-    };
-    (2..FRAMES).contains(&stack.lines().count()) && stack.lines().all(is_harmless)
+    (2..FRAMES).contains(&stack.lines().count()) && stack.lines().all(|at| at.contains("+0x"))
 }
 
-/// In the `states` it may be on its way.
-fn hearing(pid: u32, states: &[u8], ran_before: Option<u64>) -> Hearing {
+fn has_any(frames: &str, names: &[&str]) -> bool {
+    names.iter().any(|name| frames.contains(name))
+}
+
+/// Whether it has no function of FUSE, but those in which a call begins that waits for a file, or
+/// for a page.
+fn is_elsewhere(stack: &str) -> bool {
+    let begins = |frame| has_any(frame, &["_write_iter+", "_read_iter+", "_splice_read+"]);
+    stack.lines().all(|frame| !frame.contains("fuse") || begins(frame))
+}
+
+/// That, or it drops pages, which comes after entering attributes, but before entering a name.
+fn has_entered(stack: &str) -> bool {
+    let drops = has_any(stack, &["invalidate_inode_pages", "truncate_inode_pages"]);
+    let names = ["revalidate", "lookup", "iget", "readdir", "atomic_open", "create", "link"];
+    is_elsewhere(stack) || (drops && !has_any(stack, &names))
+}
+
+/// It is on its way while it can run; with a `sight` also while no signal wakes it.
+fn hearing(pid: u32, sight: Option<Sight>, ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
     let Some(state) = state(pid) else { return ended() };
-    if !states.contains(&state) || (state == b'D' && waits_elsewhere(pid)) {
+    let is_held_up = state == b'D' && sight.is_some_and(|sight| !waits_elsewhere(pid, sight));
+    if state != b'R' && !is_held_up {
         return Hearing::Over;
     }
     let Some(ran) = time_run(pid) else { return ended() };
@@ -133,7 +149,12 @@ fn hearing(pid: u32, states: &[u8], ran_before: Option<u64>) -> Hearing {
 pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
     // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
     // nothing but pages, which no signal disturbs.
-    await_threads(pids, b"RD")
+    await_threads(pids, Some(has_entered))
+}
+
+/// The same, and until they have dropped the pages that don't fit what they have heard.
+pub fn have_cut(pids: impl IntoIterator<Item = u32>) {
+    await_threads(pids, Some(is_elsewhere));
 }
 
 /// Whether the thread waits where no signal wakes it.
@@ -142,22 +163,22 @@ pub fn is_stuck(pid: u32) -> bool {
     state(pid) == Some(b'D')
 }
 
-/// Whether it may do so with an answer in its hands.
+/// Whether it may do so for such a page.
 #[must_use]
-pub fn is_hearing(pid: u32) -> bool {
-    is_stuck(pid) && !waits_elsewhere(pid)
+pub fn is_cutting(pid: u32) -> bool {
+    is_stuck(pid) && !waits_elsewhere(pid, is_elsewhere)
 }
 
 /// Waits until threads have slept, or run for a while, as far as that can be seen.
 pub fn have_run(pids: impl IntoIterator<Item = u32>) {
-    await_threads(pids, b"R");
+    await_threads(pids, None);
 }
 
-fn await_threads(pids: impl IntoIterator<Item = u32>, states: &[u8]) -> bool {
+fn await_threads(pids: impl IntoIterator<Item = u32>, sight: Option<Sight>) -> bool {
     let mut waited: Vec<(u32, Option<u64>)> = pids.into_iter().map(|pid| (pid, None)).collect();
     for _ in 0..HEARINGS {
         let mut hidden = false;
-        waited.retain_mut(|(pid, ran_before)| match hearing(*pid, states, *ran_before) {
+        waited.retain_mut(|(pid, ran_before)| match hearing(*pid, sight, *ran_before) {
             Hearing::Over => false,
             Hearing::UnderWay(ran) => {
                 *ran_before = Some(ran);
@@ -302,7 +323,9 @@ fn is_killed(status: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ids, is_elsewhere, is_ending, is_killed, is_member, is_truncating};
+    use super::{
+        Ids, has_entered, is_elsewhere, is_ending, is_killed, is_member, is_truncating, is_whole,
+    };
 
     #[test]
     fn a_namespace_has_the_users_that_it_maps() {
@@ -320,7 +343,15 @@ mod tests {
             |at: &str| is_elsewhere(&format!("[<0>] {at}\n[<0>] do_syscall_64+0x55/0xb0\n"));
         assert!(waits("iterate_dir+0x1/0x2") && waits("fuse_file_write_iter+0x1/0x2 [fuse]"));
         assert!(waits("fuse_file_read_iter+0x1/0x2") && !waits("fuse_change_attributes+0x1/0x2"));
-        assert!(!waits("fuse_iget+0x1/0x2") && !waits("0xffffffff81000000") && !is_elsewhere(""));
+        assert!(!waits("fuse_iget+0x1/0x2") && !is_whole("0xffff\n0xffff") && !is_whole(""));
+    }
+
+    #[test]
+    fn who_waits_to_drop_a_page_has_entered_all_but_a_name() {
+        let drops = |at: &str| has_entered(&format!("invalidate_inode_pages2+0x1\n{at}+0x1\n"));
+        assert!(drops("fuse_do_getattr") && drops("fuse_open") && drops("fuse_direct_io"));
+        assert!(!drops("fuse_dentry_revalidate") && !drops("fuse_iget") && !drops("fuse_readdir"));
+        assert!(!has_entered("fuse_do_getattr+0x1\n"));
     }
 
     #[test]

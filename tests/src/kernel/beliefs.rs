@@ -208,9 +208,12 @@ impl State {
         for mut forgetting in std::mem::take(&mut self.beliefs.forgetting) {
             if self.is_forgotten(&mut forgetting) {
                 platform.mount.forgotten(now, &forgetting.recall);
-            } else {
-                self.beliefs.forgetting.push(forgetting);
+                continue;
             }
+            if forgetting.recall.names && forgetting.unheard.is_empty() {
+                platform.mount.heard(now, &forgetting.recall);
+            }
+            self.beliefs.forgetting.push(forgetting);
         }
     }
 

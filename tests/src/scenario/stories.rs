@@ -58,6 +58,7 @@ pub const ALL: &[Story] = &[
     BELIEVER_CUT_OFF,
     BELIEVER_LEAVES,
     MAPPED_AND_WRITTEN,
+    TOLD_AND_PAGING,
     STORED_AND_READ,
     KEPT_AND_CHANGED,
     READ_AND_PASSED,
@@ -354,6 +355,10 @@ pub const BELIEVER_CUT_OFF: Story =
 /// A mount leaves, and can't have its kernel forget what that was told.
 pub const BELIEVER_LEAVES: Story =
     Story { name: "a mount leaves whose kernel remembers", tell: beliefs::believer_leaves };
+
+/// A recall waits for a thread that waits for a page.
+pub const TOLD_AND_PAGING: Story =
+    Story { name: "who was told of a file waits for its page", tell: pages::told_and_paging };
 
 /// A file is written of which another host has pages, and asks for more.
 pub const MAPPED_AND_WRITTEN: Story =

@@ -30,6 +30,8 @@
 //! * While something is recalled, operations use the lock as before: the recall may wait for them.
 //!   After grace only those that read do, or a process that moves names all the time would have it
 //!   recalled for ever.
+//! * Grace lasts until the believers have heard. One who waits for a page can't be told from one
+//!   who has a name in his hands, and after grace no page is read.
 //! * Names that somebody gives to what he believes in, he believes in as well: a rename tells of
 //!   that ([`LockClient::believe_moved`]), also during a revoke, and is followed by another recall.
 //!
@@ -250,6 +252,10 @@ impl LockClient<'_> {
             let valid = self.limits.valid;
             told.until = told.until.min(now.plus(valid + valid.min(LATE) / 2));
         }
+        if let Some(revoke) = &mut self.locks[slot as usize].revoke {
+            revoke.hearing = Instant(0);
+            self.advance(now, slot);
+        }
     }
 
     /// How many recalls were given out. An answer that was made when there were fewer must not be
@@ -282,6 +288,9 @@ impl LockClient<'_> {
         let Some(slot) = self.table.find(&recall.name) else { return };
         if let Some(kept) = recall.pages {
             return self.pages_forgotten(now, slot, kept);
+        }
+        if recall.names {
+            self.heard(now, recall);
         }
         let belief = &mut self.locks[slot as usize].belief;
         let told = if recall.names { &mut belief.lasting } else { &mut belief.brief };

@@ -4,7 +4,7 @@
 //! What this module deliberately doesn't know: which size, and why.
 
 use super::{CoreHandle, Ended, FrontEnd, Pending, Waiting, What, locked};
-use crate::fuse::{Replies, have_heard, have_run, is_hearing, is_stuck};
+use crate::fuse::{Replies, have_cut, have_run, is_cutting, is_stuck};
 use crate::mount::sizes::{Act, Answer, Job, Mention, Report};
 use outrider_core::client::op::{
     Attr, Caller, EntryReader, FallocateMode, Op, OpenHow, Reply, Request, RequestId, WriteAt,
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How soon a thread is looked at again that may have come to wait for a page.
 const AGAIN: Duration = Duration::from_micros(100);
-/// How long it is tried to lower a size. A lock may be waiting for the pages that are held.
-const LOWERING_MAX: Duration = Duration::from_secs(1);
+/// How long it is tried to correct a size. A lock may be waiting for the pages that are held.
+const CORRECTING_MAX: Duration = Duration::from_secs(1);
 
 /// The request by which the mount itself looks at a size. The kernel's have even numbers.
 const LOOK: RequestId = RequestId(1);
@@ -154,11 +154,10 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     fn await_cutters(&self, ino: Ino, mut cutters: Vec<u32>) {
         have_run(cutters.iter().copied());
-        cutters.retain(|pid| is_hearing(*pid));
+        cutters.retain(|pid| is_cutting(*pid));
         if !cutters.is_empty() {
             self.report(ino, Report::CutterWaits);
-            // One who takes longer than is waited here waits for something else.
-            let _ = have_heard(cutters);
+            have_cut(cutters);
         }
         // They may have found the page that was cleared.
         let readers = locked(&self.pages).readers(ino);
@@ -167,7 +166,7 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     fn lower(&self, replies: &Replies, ino: Ino, pid: u32) {
         let (readers, began) = (locked(&self.pages).readers(ino), Instant::now());
-        let is_late = || began.elapsed() > LOWERING_MAX;
+        let is_late = || began.elapsed() > CORRECTING_MAX;
         let find = || [pid].iter().chain(&readers).find_map(|pid| replies.descriptor(*pid, ino));
         // Who has no descriptor has mapped the file, and reads zeros behind its end anyway.
         while !is_late()
@@ -199,7 +198,8 @@ impl<H: CoreHandle> FrontEnd<H> {
                 call();
             }
         });
-        let Ok(pid) = said.recv() else { return };
+        // Without a thread for it the call isn't made.
+        let Ok(pid) = said.recv_timeout(CORRECTING_MAX) else { return };
         before(pid);
         let _ = said.recv();
         while said.recv_timeout(AGAIN) == Err(RecvTimeoutError::Timeout)

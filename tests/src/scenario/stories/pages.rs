@@ -6,7 +6,7 @@
 use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
 use crate::check::Violation;
-use crate::platform::Platform;
+use crate::platform::{Platform, TIMING};
 use crate::scenario::mount;
 use crate::time::{MINUTE, SECOND};
 use crate::trace::HostId;
@@ -31,6 +31,34 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
     end(world, OTHER, written)?;
     let page = end(world, MAPPER, asked)?.data;
     require(world, page == b"new", "a page was read that its recall has missed")
+}
+
+/// Pages are read until all have heard, and no longer. Each answer says how long the file is.
+pub(super) fn told_and_paging() -> Result<(), Violation> {
+    let mut limits = MountLimits::small();
+    limits.locks.valid = TIMING.lease / 10;
+    let (mut world, mapped, other) = mapping_with(27, false, limits)?;
+    let (world, moment) = (&mut world, limits.locks.valid / 4);
+    run(world, SECOND)?;
+    call(world, MAPPER, Op::Getattr { ino: mapped.ino })?;
+    let written = write(world, other, WriteAt::End, b"new");
+    run(world, moment)?;
+    let before = read_pages(world, mapped, false);
+    run(world, moment)?;
+    require(world, has_ended(world, MAPPER, before), "a page and a recall wait for each other")?;
+    world.with(MAPPER, |at: &mut Platform, now| {
+        let recall = at.recalls.pop_front().expect("the attributes are recalled");
+        at.mount.heard(now, &recall);
+    });
+    let after = read_pages(world, mapped, false);
+    run(world, moment)?;
+    forget(world, Mode::Null)?;
+    end(world, OTHER, written)?;
+    world.run_until(MINUTE, |world| has_ended(world, MAPPER, after))?;
+    let mapper: &Platform = world.guest(MAPPER).expect("it runs");
+    let [before, after] = [before, after].map(|call| mapper.valid(call));
+    let is_right = (before.size, after.size) == (Some(3), Some(6)) && before.order < after.order;
+    require(world, is_right, "pages came with the wrong size")
 }
 
 /// The read waits until what was stored is written, past all who wait for more pages.
@@ -101,7 +129,15 @@ pub(super) fn read_and_passed() -> Result<(), Violation> {
 
 /// A world with a file that is open at two mounts, the first of which has its page.
 fn mapping(seed: u64, stores: bool) -> Result<(World, File, File), Violation> {
-    let mut world = mount::calm(seed, 2, MountLimits::small());
+    mapping_with(seed, stores, MountLimits::small())
+}
+
+fn mapping_with(
+    seed: u64,
+    stores: bool,
+    limits: MountLimits,
+) -> Result<(World, File, File), Violation> {
+    let mut world = mount::calm(seed, 2, limits);
     let is_mounted = |world: &World, host| {
         world.guest(host).is_some_and(|at: &Platform| at.mount.state() == MountState::Mounted)
     };
