@@ -27,7 +27,8 @@
 //!
 //! The queue's, then the core's. All others (what is pending, free memory, jobs of the movers) are
 //! held for a push or a pop, with no other taken meanwhile.
-//! In `beliefs` that of the notes comes before that of the recalls.
+//! In `beliefs` that of the notes comes before that of the recalls; and that of the watch
+//! before that of the pages.
 //!
 //! # What a mount tells of itself
 //!

@@ -68,7 +68,7 @@ def look(host):
 def work(act, which):
     times = []
     while (began := time.monotonic()) < END:
-        if act is look or (began - START) % 10 < 3 and (began - START) % 200 < 130:
+        if act is look or not times or (began - START) % 10 < 3 and (began - START) % 200 < 130:
             act(which)
             times.append(time.monotonic() - began)
         time.sleep(random.random() / (100 if act is look else 20))

@@ -165,6 +165,9 @@ impl Pages {
         } else if access == OpenAccess::Execute {
             // It is mapped anyway, and mapping a file that reads past its pages drops them.
             Caching::Reads
+        } else if pid == 0 {
+            // The size can't be kept right for who can't be seen.
+            Caching::Keeps
         } else {
             most
         };

@@ -115,3 +115,32 @@ impl Watch {
 fn next_pause(last: Duration, held: Duration) -> Duration {
     if held > PAUSE_RESIZED { PAUSE_MIN } else { (2 * last).min(PAUSE_MAX) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, LockName, PAUSE_MAX, PAUSE_MIN, Watch, next_pause};
+    use outrider_core::format::Ino;
+
+    #[test]
+    fn a_lock_is_looked_under_once_until_it_goes_and_only_with_open_files() {
+        let (watch, [closed, open]) = (Watch::default(), [Ino(1), Ino(2000)].map(LockName::inode));
+        let files = |name: &LockName| Vec::from_iter((*name == open).then_some("file"));
+        watch.add(closed);
+        for _ in 0..2 {
+            watch.add(open);
+            assert_eq!(watch.next(files), Some(vec!["file"]));
+            watch.add(open);
+            watch.lose(closed);
+            assert!(watch.locks().due.is_empty());
+            watch.lose(open);
+        }
+        watch.close();
+        assert_eq!(watch.next(files), None);
+    }
+
+    #[test]
+    fn a_busy_writer_is_disturbed_ever_less() {
+        let last = (0..10).fold(PAUSE_MIN, |pause, _| next_pause(pause, Duration::ZERO));
+        assert_eq!((last, next_pause(last, PAUSE_MAX)), (PAUSE_MAX, PAUSE_MIN));
+    }
+}

@@ -1,1 +1,103 @@
+//! Orders of events that a real kernel shows only by chance. An answer is the number of its thread.
 
+use super::{Act, Answer, Job, Mention, Report, Sizes};
+use outrider_core::format::Ino;
+
+const FILE: Ino = Ino(2000);
+const TELLS: Act = Act::Tells { rights: (0o644, 0, 0), is_prompt: true };
+const LAST_PAGE: Act = Act::ReadsPages { is_short: true };
+const PAGES: Act = Act::ReadsPages { is_short: false };
+const RAISE: Result<u32, Option<Job>> = Err(Some(Job::Raise(FILE)));
+
+/// The core has made answers in the order of their threads.
+fn enter(sizes: &mut Sizes<u32>, pid: u32, act: Act, size: u64) -> Result<u32, Option<Job>> {
+    let mentions = vec![Mention { ino: FILE, size, act }];
+    sizes.enter(pid.into(), Answer { pid, mentions, body: pid })
+}
+
+/// The file is open, with 100 bytes.
+fn opened(writes: bool) -> Sizes<u32> {
+    let mut sizes = Sizes::new();
+    assert_eq!(enter(&mut sizes, 1, TELLS, 100), Ok(1));
+    assert_eq!(enter(&mut sizes, 1, Act::Opens { writes }, 100), Ok(1));
+    sizes
+}
+
+fn raise(sizes: &mut Sizes<u32>, to: u64) -> Vec<u32> {
+    assert_eq!(sizes.raise(FILE), Ok(to));
+    sizes.report(FILE, Report::Raised(to)).0
+}
+
+#[test]
+fn nothing_waits_while_no_other_host_resizes_a_file() {
+    let sizes = &mut opened(false);
+    assert!([LAST_PAGE, TELLS].iter().all(|act| enter(sizes, 2, *act, 100).is_ok()));
+    let sizes = &mut opened(true);
+    for (act, size) in [(Act::Extends, 200), (Act::Sets, 5), (Act::Extends, 50)] {
+        assert!([act, TELLS, Act::Reads].iter().all(|act| enter(sizes, 2, *act, size).is_ok()));
+    }
+    sizes.close(FILE);
+    assert!(sizes.files.is_empty());
+    assert_eq!(enter(sizes, 3, Act::Opens { writes: false }, 50), Ok(3));
+}
+
+#[test]
+fn who_learns_that_a_file_has_grown_waits_until_the_kernel_knows() {
+    for act in [TELLS, Act::Reads, PAGES, LAST_PAGE, Act::Opens { writes: true }] {
+        let sizes = &mut opened(false);
+        assert_eq!(enter(sizes, 2, act, 300), RAISE);
+        assert_eq!(enter(sizes, 3, act, 300), Err(None));
+        assert_eq!(raise(sizes, 300), [2, 3]);
+        assert_eq!(enter(sizes, 4, act, 300), Ok(4));
+    }
+}
+
+#[test]
+fn a_file_may_grow_between_its_lookup_and_its_opening() {
+    let sizes = &mut Sizes::new();
+    assert_eq!(enter(sizes, 1, TELLS, 100), Ok(1));
+    assert_eq!(enter(sizes, 2, Act::Opens { writes: false }, 200), RAISE);
+}
+
+#[test]
+fn zeros_are_given_when_the_size_does_not_reach_them() {
+    for act in [TELLS, Act::Sets, Act::Reads] {
+        let sizes = &mut opened(false);
+        assert_eq!(enter(sizes, 2, act, 10), Ok(2), "which the kernel may not have taken");
+        assert_eq!(enter(sizes, 3, LAST_PAGE, 10), Err(Some(Job::Lower(FILE, 3))));
+        assert_eq!(sizes.report(FILE, Report::Lowered), (vec![3], vec![]));
+        assert_eq!(enter(sizes, 4, LAST_PAGE, 10), Ok(4));
+    }
+}
+
+#[test]
+fn a_size_grows_when_the_cutter_has_heard_and_his_page_comes_before() {
+    let sizes = &mut opened(false);
+    assert_eq!(enter(sizes, 2, TELLS, 10), Ok(2));
+    assert_eq!(enter(sizes, 3, PAGES, 9000), RAISE);
+    assert_eq!(sizes.raise(FILE), Err(vec![2]));
+    assert_eq!(enter(sizes, 4, TELLS, 9000), Err(None));
+    assert_eq!(enter(sizes, 5, Act::Extends, 8000), Err(None));
+    assert_eq!(sizes.report(FILE, Report::CutterWaits), (vec![3], vec![]));
+    assert_eq!(raise(sizes, 9000), [4, 5]);
+}
+
+#[test]
+fn a_truncation_is_not_undone() {
+    let sizes = &mut opened(true);
+    assert_eq!(enter(sizes, 2, Act::Reads, 200), RAISE);
+    assert_eq!(sizes.raise(FILE), Ok(200));
+    assert_eq!(enter(sizes, 4, Act::Sets, 0), Err(None));
+    assert_eq!(sizes.report(FILE, Report::Raised(200)), (vec![2, 4], vec![]));
+    assert_eq!(enter(sizes, 3, Act::Reads, 200), Ok(3), "it was overtaken");
+}
+
+#[test]
+fn new_rights_are_not_thrown_away() {
+    let sizes = &mut opened(false);
+    let tells = |is_prompt| Act::Tells { rights: (0o600, 0, 0), is_prompt };
+    assert_eq!(enter(sizes, 2, tells(false), 200), Ok(2));
+    assert_eq!(enter(sizes, 3, tells(true), 300), Ok(3));
+    assert_eq!(enter(sizes, 4, tells(true), 400), RAISE);
+    assert_eq!(sizes.raise(FILE), Err(vec![3, 2]));
+}
