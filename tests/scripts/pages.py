@@ -67,6 +67,10 @@ def kept():
         lines = os.getxattr(HOSTS[1], "outrider.counters").decode().splitlines()
         return dict(line.split() for line in lines)["fuse.read"]
 
+    large = make("large", b"")[1]
+    os.truncate(large, 17 << 20)
+    after = [content(large) and reads() for _ in range(3)]
+    assert after[1] == after[2]
     paths = make("kept", b"first")
     assert content(paths[1]) == b"first"
     before, old = reads(), os.stat(paths[1])
@@ -112,11 +116,13 @@ def by_aio(fd, writes, room, at):
 
 def asynchronous():
     """A read by native AIO gets what another host has appended."""
-    paths = make("asynchronous", bytes(PAGE))
-    reader = os.open(paths[1], os.O_RDONLY | os.O_DIRECT)
-    os.pwrite(os.open(paths[0], os.O_WRONLY), b"more", PAGE)
-    room = ctypes.create_string_buffer(PAGE)
-    assert (by_aio(reader, False, room, PAGE), room.value) == (4, b"more")
+    for size, direct in [(PAGE, 0), (PAGE, os.O_DIRECT), (1 << 30, os.O_DIRECT)]:
+        paths = make("asynchronous", b"")
+        os.truncate(paths[0], size)
+        reader = os.open(paths[1], os.O_RDONLY | direct)
+        os.pwrite(os.open(paths[0], os.O_WRONLY), b"more", size)
+        room = ctypes.create_string_buffer(PAGE)
+        assert (by_aio(reader, False, room, size), room.value) == (4, b"more")
 
 
 def grown():

@@ -74,6 +74,8 @@ use voter::{Settings, Stand, Voter};
 
 /// How long the first welcome is waited for, unless an option says so.
 const WELCOME: Duration = Duration::from_secs(60);
+/// A longer file is read past the kernel's pages the first time.
+const LARGE_BYTES: u64 = 16 << 20;
 /// How often servers are told what people call the mount: its host's clock may have been set.
 const INTRODUCED: Duration = Duration::from_secs(60);
 /// How long a mount that has failed may take to tell the servers that it is gone.
@@ -100,7 +102,8 @@ const VALID_PART: u32 = 3;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// nocache, to have the kernel ask each time, not remember until another host changes something;
-/// nopagecache, to have each read come to the mount, and none be answered from the kernel's memory;
+/// pagecache, to have the kernel keep large files the first time they are read, as it does others;
+/// nopagecache, to have each read come to the mount;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
@@ -711,7 +714,8 @@ fn attach(
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
         idmap: parsed.idmap,
-        caching: match (parsed.cache, parsed.page_cache) {
+        large_bytes: if parsed.page_cache.is_some() { u64::MAX } else { LARGE_BYTES },
+        caching: match (parsed.cache, parsed.page_cache.unwrap_or(true)) {
             (false, _) => fuse::Caching::Drops,
             (true, false) => fuse::Caching::Keeps,
             (true, true) => fuse::Caching::Reads,

@@ -69,7 +69,7 @@ pub(super) enum Form {
     /// That of an ioctl, with the file's protection if that was asked for.
     Ioctl(Option<&'static Dialect>),
     /// An open file, with flags for the kernel, which depend on whether it is open for writing.
-    File { writes: bool, caching: Caching },
+    File { writes: bool, direct: bool, caching: Caching },
 }
 
 /// What an open file does with the pages that the kernel has of it. Mappings always use them.
@@ -87,7 +87,7 @@ impl Form {
     /// The same, and the kernel says whenever a descriptor is closed: its process may have locks.
     pub(super) fn closed_aloud(self) -> Form {
         match self {
-            Form::File { caching, .. } => Form::File { writes: true, caching },
+            Form::File { direct, caching, .. } => Form::File { writes: true, direct, caching },
             Form::Plain
             | Form::Direct
             | Form::Written(_)
@@ -299,7 +299,7 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
         opcode::OPEN => {
             let args: wire::OpenIn = parts.record()?;
             let how = open_how(args.flags, args.open_flags);
-            (Op::Open { ino, how }, file(&how))
+            (Op::Open { ino, how }, file(&how, args.flags))
         }
         opcode::CREATE => {
             let args: wire::CreateIn = parts.record()?;
@@ -311,12 +311,15 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
                 how,
                 exclusive: args.flags & open::EXCLUSIVE != 0,
             };
-            (op, file(&how))
+            (op, file(&how, args.flags))
         }
         opcode::TMPFILE => {
             let args: wire::CreateIn = parts.record()?;
             let how = open_how(args.flags, args.open_flags);
-            (Op::Tmpfile { dir: ino, mode: new_mode(args.mode, args.umask) }, file(&how))
+            (
+                Op::Tmpfile { dir: ino, mode: new_mode(args.mode, args.umask) },
+                file(&how, args.flags),
+            )
         }
         opcode::OPENDIR => (Op::Opendir { ino }, Form::Plain),
         opcode::RELEASE | opcode::RELEASEDIR => {
@@ -339,8 +342,12 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
     Ok(Message::Operation(op, Memory::None, form))
 }
 
-fn file(how: &OpenHow) -> Form {
-    Form::File { writes: how.access.writes(), caching: Caching::Drops }
+fn file(how: &OpenHow, flags: u32) -> Form {
+    Form::File {
+        writes: how.access.writes(),
+        direct: flags & open::DIRECT != 0,
+        caching: Caching::Drops,
+    }
 }
 
 fn open_how(flags: u32, open_flags: u32) -> OpenHow {

@@ -49,6 +49,7 @@ pub(super) struct Device {
     /// The kernel can be told that a name has expired.
     pub(super) expires: AtomicBool,
     caching: Caching,
+    large_bytes: u64,
     /// The connection was ended while something was mounted.
     aborted: AtomicBool,
     /// The kernel writes copies of pages back, and drops the pages without waiting for that.
@@ -134,6 +135,12 @@ impl Replies {
         self.0.caching
     }
 
+    /// Whether a file has more than [`Options::large_bytes`].
+    #[must_use]
+    pub fn is_large(&self, size: u64) -> bool {
+        size > self.0.large_bytes
+    }
+
     /// Says, before its answer, what the file that a request opens does with pages. Else it
     /// [drops](Caching::Drops) them.
     pub fn open_with(&self, id: RequestId, with: Caching) {
@@ -142,10 +149,13 @@ impl Replies {
         }
     }
 
-    /// Whether it is a read with O_DIRECT.
+    /// Whether it reads or opens with O_DIRECT.
     #[must_use]
     pub fn is_direct(&self, id: RequestId) -> bool {
-        self.0.in_flight().get(&id.0) == Some(&Form::Direct)
+        matches!(
+            self.0.in_flight().get(&id.0),
+            Some(Form::Direct | Form::File { direct: true, .. })
+        )
     }
 
     /// Whether it is an ioctl, whose answer has no attributes.
@@ -226,6 +236,7 @@ impl Mount {
             in_flight: Mutex::default(),
             expires: AtomicBool::new(false),
             caching: options.caching,
+            large_bytes: options.large_bytes,
             aborted: AtomicBool::new(false),
             writes_copies: AtomicBool::new(false),
             intake,

@@ -145,7 +145,7 @@ pub(super) fn nothing(valid: &Valid, body: &mut Vec<u8>) {
 
 fn opened(handle: Handle, form: Form) -> OpenOut {
     let open_flags = match form {
-        Form::File { writes, caching } => {
+        Form::File { writes, caching, .. } => {
             // The mount puts writes of one file in order itself.
             let direct = wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES;
             let pages = match caching {

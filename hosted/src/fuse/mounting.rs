@@ -49,6 +49,8 @@ pub struct Options {
     pub idmap: bool,
     /// What files do with pages that are open only for reading.
     pub caching: Caching,
+    /// A longer file is read through pages only if that has paid off, or may.
+    pub large_bytes: u64,
 }
 
 impl Default for Options {
@@ -64,6 +66,7 @@ impl Default for Options {
             acls: false,
             idmap: false,
             caching: Caching::Drops,
+            large_bytes: u64::MAX,
         }
     }
 }

@@ -560,7 +560,8 @@ impl<H: CoreHandle> FrontEnd<H> {
             self.tally.note_answer(counted);
         }
         if let Some(replies) = self.replies.get() {
-            let next = self.note_paging(replies, (id, pending.pid), pending.paging, &result);
+            let next =
+                self.note_paging(replies, (id, pending.pid), pending.paging, &result, valid.size);
             self.reply(replies, id, result, lent.as_ref(), pending, valid);
             // Each would end below this call, and let the next go.
             next.into_iter().for_each(|next| self.hand_on(next));

@@ -56,8 +56,9 @@ pub struct MountOptions {
     pub witness: bool,
     /// The kernel goes by names and attributes without asking for them each time.
     pub cache: bool,
-    /// With that, files that are open only for reading are read through its pages.
-    pub page_cache: bool,
+    /// With that, files that are open only for reading are read through its pages: all, or none.
+    /// If this isn't said, large ones when they are read again.
+    pub page_cache: Option<bool>,
     /// It can be mounted again with other owners, as containers have it.
     pub idmap: bool,
     /// Where it serves metrics.
@@ -83,7 +84,7 @@ impl Default for MountOptions {
             fence: None,
             witness: true,
             cache: true,
-            page_cache: true,
+            page_cache: None,
             idmap: false,
             metrics: None,
             tells_from: None,
@@ -234,8 +235,8 @@ impl MountOptions {
             ("nowitness", None) => self.witness = false,
             ("cache", None) => self.cache = true,
             ("nocache", None) => self.cache = false,
-            ("pagecache", None) => self.page_cache = true,
-            ("nopagecache", None) => self.page_cache = false,
+            ("pagecache", None) => self.page_cache = Some(true),
+            ("nopagecache", None) => self.page_cache = Some(false),
             ("idmap", None) => self.idmap = true,
             ("noidmap", None) => self.idmap = false,
             ("verbose", None) => self.tells_from = Some(Level::Info),

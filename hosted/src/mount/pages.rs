@@ -30,10 +30,12 @@ use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, Writ
 use outrider_core::format::Ino;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
+use passes::Passes;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 mod noted;
+mod passes;
 #[cfg(test)]
 mod tests;
 
@@ -130,6 +132,13 @@ impl File {
         counts.into_iter().filter_map(|(count, belongs)| belongs.then_some(count))
     }
 
+    fn pad(&mut self, zeros: Range<u64>) {
+        if !zeros.is_empty() {
+            let before = self.padding.take().unwrap_or(zeros.clone());
+            self.padding = Some(before.start.min(zeros.start)..before.end.max(zeros.end));
+        }
+    }
+
     fn note_reader(&mut self, pid: u32) {
         if pid != 0 && !self.readers.contains(&pid) {
             self.readers.truncate(READERS_MAX - 1);
@@ -142,6 +151,7 @@ impl File {
 #[derive(Debug, Default)]
 pub(super) struct Pages {
     noted: Noted,
+    passes: Passes,
     files: BTreeMap<Ino, File>,
     droppings: BTreeMap<DroppingId, Dropping>,
     droppings_begun: u64,
@@ -149,14 +159,17 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A thread has opened a file, and is about to hear that: what it does with pages, if files
-    /// of this mount do that at `most`.
+    /// of this mount do that at `most`. Of one that is `large`, how large.
     pub(super) fn open(
         &mut self,
         (ino, handle): (Ino, Handle),
         access: OpenAccess,
         pid: u32,
         most: Caching,
+        large: Option<u64>,
     ) -> Caching {
+        let large = large.filter(|_| access == OpenAccess::Read);
+        let is_worth = large.is_none_or(|size| self.passes.open(ino, size));
         let file = self.file(ino);
         let caching = if most == Caching::Drops || may_store(access) {
             Caching::Drops
@@ -165,7 +178,7 @@ impl Pages {
         } else if access == OpenAccess::Execute {
             // It is mapped anyway, and mapping a file that reads past its pages drops them.
             Caching::Reads
-        } else if pid == 0 {
+        } else if !is_worth || pid == 0 {
             // The size can't be kept right for who can't be seen.
             Caching::Keeps
         } else {
@@ -271,16 +284,20 @@ impl Pages {
         }
     }
 
+    /// So many bytes were read past the pages.
+    pub(super) fn count_read(&mut self, ino: Ino, bytes: u32) {
+        self.passes.count(ino, bytes, false);
+    }
+
     /// It is being answered, with so many bytes if with any.
     pub(super) fn leave(&mut self, ino: Ino, id: RequestId, bytes: Option<u32>) -> Vec<Next> {
         let file = self.file(ino);
         if let Some(at) = file.line.iter().position(|entry| entry.id == id)
             && let Entry { act: Act::Reads, range, .. } = file.line.remove(at)
-            && let Some(end) = bytes.map(|bytes| range.start + u64::from(bytes))
-            && end < range.end
+            && let Some(bytes) = bytes
         {
-            let before = file.padding.take().unwrap_or(end..end);
-            file.padding = Some(before.start.min(end)..before.end.max(range.end));
+            file.pad(range.start + u64::from(bytes)..range.end);
+            self.passes.count(ino, bytes, true);
         }
         let next = self.advance(ino);
         self.tidy(ino);

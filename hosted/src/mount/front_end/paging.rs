@@ -26,6 +26,8 @@ pub(super) enum Paging {
     None,
     /// It opens this file, or the one that its answer names.
     Opens(Option<Ino>, OpenAccess),
+    /// It reads this file past its pages.
+    ReadsPast(Ino),
     /// It stands in the line of this file.
     InLine(Ino),
     /// It writes pages of this file back, or the kernel holds those back until its end.
@@ -37,6 +39,7 @@ impl Paging {
         match op {
             Op::Open { ino, how } => Paging::Opens(Some(*ino), how.access),
             Op::Create { how, .. } => Paging::Opens(None, how.access),
+            Op::Read { ino, .. } => Paging::ReadsPast(*ino),
             Op::Tmpfile { .. } => Paging::Opens(None, OpenAccess::ReadWrite),
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => Paging::WritesBack(*ino),
             Op::Setattr { ino, set, .. } if set.size.is_some() => Paging::WritesBack(*ino),
@@ -53,9 +56,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         (id, pid): (RequestId, u32),
         paging: Paging,
         result: &Result<Reply, OpError>,
+        size: Option<u64>,
     ) -> Vec<Next> {
         let open = |file: (Ino, _), access| {
-            let caching = locked(&self.pages).open(file, access, pid, replies.caching());
+            // O_DIRECT fills no pages, and has the kernel ask for the size if it could.
+            let large = size.filter(|size| replies.is_large(*size) && !replies.is_direct(id));
+            let caching = locked(&self.pages).open(file, access, pid, replies.caching(), large);
             replies.open_with(id, caching);
             if replies.caching() != Caching::Drops {
                 self.watch.add(LockName::inode(file.0));
@@ -73,7 +79,14 @@ impl<H: CoreHandle> FrontEnd<H> {
                 locked(&self.pages).leave(ino, id, Some(*bytes))
             }
             (Paging::InLine(ino), _) => locked(&self.pages).leave(ino, id, None),
-            (Paging::None | Paging::Opens(..) | Paging::WritesBack(_), _) => Vec::new(),
+            (Paging::ReadsPast(ino), Ok(Reply::Count(bytes))) if !replies.is_direct(id) => {
+                locked(&self.pages).count_read(ino, *bytes);
+                Vec::new()
+            }
+            (
+                Paging::None | Paging::Opens(..) | Paging::ReadsPast(_) | Paging::WritesBack(_),
+                _,
+            ) => Vec::new(),
         }
     }
 

@@ -14,7 +14,7 @@ const READER: u32 = 77;
 const PIECE: u64 = 1 << 16;
 
 fn open(pages: &mut Pages, handle: u64, access: OpenAccess) -> Caching {
-    pages.open((FILE, Handle(handle)), access, READER, Caching::Reads)
+    pages.open((FILE, Handle(handle)), access, READER, Caching::Reads, None)
 }
 
 fn enter(pages: &mut Pages, id: u64, op: Op) -> Vec<Next> {
