@@ -113,6 +113,8 @@ pub(super) const CHAINS: &[Chain] = &[
         steps: &[
             step("create, write 4 KiB, close", Extent::Grows, write_small),
             step("open, read 4 KiB, close", Extent::Repeats, read_small),
+            step("", Extent::Once, read_small),
+            step("open, read 4 KiB, warm", Extent::Repeats, read_small),
         ],
     },
     Chain {
@@ -145,6 +147,16 @@ pub(super) const CHAINS: &[Chain] = &[
         steps: &[
             step("MiB written, synced", Extent::Repeats, write_large),
             step("MiB read cold", Extent::Repeats, read_large),
+        ],
+    },
+    Chain {
+        name: "large file, kept",
+        threads: &[1],
+        spread: Spread::OneDirectory,
+        steps: &[
+            step("", Extent::Prepares, write_large),
+            step("", Extent::Repeats, read_kept),
+            step("MiB read warm", Extent::Repeats, read_kept),
         ],
     },
     Chain {
@@ -387,8 +399,17 @@ fn read_large(place: &mut Place, _: u64) -> Result<u64> {
     if let Some(below) = &place.below {
         forget(openat(CWD, below.join(LARGE), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?;
     }
+    read_whole(place, &file)
+}
+
+fn read_kept(place: &mut Place, _: u64) -> Result<u64> {
+    let file = place.open(LARGE, OFlags::RDONLY)?;
+    read_whole(place, &file)
+}
+
+fn read_whole(place: &mut Place, file: &OwnedFd) -> Result<u64> {
     for number in 0..LARGE_MIB {
-        pread(&file, aligned(&mut place.memory), number * MIB as u64)?;
+        pread(file, aligned(&mut place.memory), number * MIB as u64)?;
     }
     Ok(LARGE_MIB)
 }
