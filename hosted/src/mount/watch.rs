@@ -6,6 +6,8 @@
 //! * A lock under which a file is open is due, or was looked under and hasn't gone since.
 //! * A look takes the lock from who writes under it. So each pause is twice the last one, until the
 //!   lock has stayed for a while.
+//! * Between any two locks there is a pause, too: where files are open under more locks than a
+//!   mount keeps, each look drives out another.
 //!
 //! What this module deliberately doesn't know: which files are open, and how they are looked at.
 
@@ -31,6 +33,8 @@ struct Watched {
 struct Locks {
     watched: BTreeMap<LockName, Watched>,
     due: BTreeSet<(Instant, LockName)>,
+    /// When the last look under any began.
+    looked: Option<Instant>,
     is_closed: bool,
 }
 
@@ -75,7 +79,8 @@ impl Watch {
         let mut locks = self.locks();
         while !locks.is_closed {
             let now = Instant::now();
-            let left = locks.due.first().map_or(Duration::MAX, |(at, _)| *at - now);
+            let rested = locks.looked.map_or(now, |looked| looked + PAUSE_MIN);
+            let left = locks.due.first().map_or(Duration::MAX, |(at, _)| rested.max(*at) - now);
             if !left.is_zero() {
                 locks =
                     self.news.wait_timeout(locks, left).unwrap_or_else(PoisonError::into_inner).0;
@@ -85,6 +90,7 @@ impl Watch {
                 && !files.is_empty()
             {
                 locks.watched.insert(name, Watched { looked: Some(now), pause });
+                locks.looked = Some(now);
                 return Some(files);
             }
         }
