@@ -98,11 +98,11 @@ type Sight = fn(&str) -> bool;
 
 /// Whether a thread that no signal wakes is seen to wait where it has no answer in its hands. That
 /// may be behind a request which waits for the very lock. Only user 0 sees it.
-fn waits_elsewhere(pid: u32, is_elsewhere: Sight) -> bool {
+fn waits_elsewhere(pid: u32, is_through: Sight) -> bool {
     let ran = time_run(pid);
     let stack = fs::read_to_string(format!("/proc/{pid}/stack")).unwrap_or_default();
     // The stack of one that runs means nothing.
-    is_whole(&stack) && is_elsewhere(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
+    is_whole(&stack) && is_through(&stack) && state(pid) == Some(b'D') && time_run(pid) == ran
 }
 
 /// Whether a stack has all its frames, and their names.
@@ -130,6 +130,11 @@ fn has_entered(stack: &str) -> bool {
     is_elsewhere(stack) || (drops && !has_any(stack, &names))
 }
 
+/// Whether it neither enters attributes nor drops pages.
+fn has_cut(stack: &str) -> bool {
+    !has_any(stack, &["iget", "change_attributes", "truncate_pagecache", "_inode_pages"])
+}
+
 /// It is on its way while it can run; with a `sight` also while no signal wakes it.
 fn hearing(pid: u32, sight: Option<Sight>, ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
@@ -154,7 +159,7 @@ pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
 
 /// The same, and until they have dropped the pages that don't fit what they have heard.
 pub fn have_cut(pids: impl IntoIterator<Item = u32>) {
-    await_threads(pids, Some(is_elsewhere));
+    await_threads(pids, Some(has_cut));
 }
 
 /// Whether the thread waits where no signal wakes it.
@@ -166,7 +171,7 @@ pub fn is_stuck(pid: u32) -> bool {
 /// Whether it may do so for such a page.
 #[must_use]
 pub fn is_cutting(pid: u32) -> bool {
-    is_stuck(pid) && !waits_elsewhere(pid, is_elsewhere)
+    is_stuck(pid) && !waits_elsewhere(pid, has_cut)
 }
 
 /// Waits until threads have slept, or run for a while, as far as that can be seen.
@@ -324,7 +329,8 @@ fn is_killed(status: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{
-        Ids, has_entered, is_elsewhere, is_ending, is_killed, is_member, is_truncating, is_whole,
+        Ids, has_cut, has_entered, is_elsewhere, is_ending, is_killed, is_member, is_truncating,
+        is_whole,
     };
 
     #[test]
@@ -352,6 +358,7 @@ mod tests {
         assert!(drops("fuse_do_getattr") && drops("fuse_open") && drops("fuse_direct_io"));
         assert!(!drops("fuse_dentry_revalidate") && !drops("fuse_iget") && !drops("fuse_readdir"));
         assert!(!has_entered("fuse_do_getattr+0x1\n"));
+        assert!(has_cut("fuse_flush+0x1\n") && !has_cut("invalidate_inode_pages2+0x1\n"));
     }
 
     #[test]

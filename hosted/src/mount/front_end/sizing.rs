@@ -115,11 +115,17 @@ impl<H: CoreHandle> FrontEnd<H> {
         if mentions.is_empty() {
             return self.answer(ended);
         }
-        let (pid, order) = (ended.pending.pid, ended.valid.order);
+        let (id, pid, order) = (ended.id, ended.pending.pid, ended.valid.order);
+        let sizing = ended.pending.sizing;
         let passed = locked(&self.sizes).enter(order, Answer { pid, mentions, body: ended });
         match passed {
-            Ok(ended) => self.answer(ended),
+            Ok(ended) => return self.answer(ended),
             Err(job) => job.into_iter().for_each(|job| self.start(job)),
+        }
+        if let Sizing::Writes(ino) = sizing {
+            // It waits for a cutter, who may wait for a page that stands in line behind it.
+            let next = locked(&self.pages).leave(ino, id, None);
+            next.into_iter().for_each(|next| self.hand_on(next));
         }
     }
 
