@@ -96,8 +96,8 @@ mod wire;
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
 pub use caller::{
-    Ids, Reach, have_cut, have_heard, have_run, is_cutting, is_ending, is_member, is_stuck,
-    is_truncating, reach,
+    Ids, Reach, have_cut, have_heard, have_run, is_cutting, is_dying, is_ending, is_member,
+    is_stuck, is_truncating, reach,
 };
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};

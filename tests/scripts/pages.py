@@ -163,6 +163,8 @@ def forbidden():
     os.setresuid(65534, 0, 0)
     for _ in rounds():
         mode = random.choice([0o600, 0o644])
+        if random.random() < 0.5:
+            os.fchmod(reader, 0o644)
         os.fchmod(writer, mode)
         os.write(writer, b"more")
         if random.random() < 0.5:
@@ -302,7 +304,7 @@ def followed():
     assert all(content(path) == b"x" * (1 + sum(appended)) for path in paths)
 
 
-def reread(name, change):
+def reread(name, change, *others):
     """Who reads a file that another host changes so finds no byte that it never had."""
     paths = make(name, b"x")
 
@@ -320,7 +322,7 @@ def reread(name, change):
                 # So pages are asked for at any time.
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
-    race((write,), (read, False), (read, False), (read, True))
+    race((write,), (read, False), (read, False), (read, True), *others)
 
 
 def rewritten():
@@ -344,6 +346,18 @@ def trimmed():
                 file.write(data[:999])
 
     reread("trimmed", change)
+
+
+def rotated():
+    """It is emptied, while the readers' host appends."""
+
+    def append():
+        with open(f"{HOSTS[1]}/rotated", "ab", 0) as file:
+            for _ in rounds():
+                file.write(b"x" * 99)
+                time.sleep(random.random() / 500)
+
+    reread("rotated", lambda path, _: os.truncate(path, 0), (append,))
 
 
 def sought():

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// Runs cases of the script, whose races take so many seconds.
 fn start(hosts: [&Path; 2], seconds: &str, cases: &[&str]) -> Process {
@@ -52,7 +53,7 @@ fn a_file_ends_behind_what_another_host_has_appended() {
 
 #[test]
 fn a_file_that_another_host_shortens_has_no_zeros_behind_its_end() {
-    are_right(["cache", "cache"], &["rewritten", "trimmed"]);
+    are_right(["cache", "cache"], &["rewritten", "trimmed", "rotated"]);
 }
 
 #[test]
@@ -82,6 +83,28 @@ fn a_mount_ends_that_is_killed_while_its_kernel_drops_pages() {
     mounts.iter().for_each(|mount| mount.process.signal(Signal::KILL));
     mounts.iter_mut().for_each(|mount| assert!(!mount.process.end().success()));
     assert!(!script.end().success());
+}
+
+#[test]
+fn a_direct_reader_can_be_killed_that_waits_for_a_server() {
+    let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
+    let mut server = volume.serve();
+    let (_mount, at) = volume.mount("at");
+    File::create(at.join("file")).unwrap().set_len(1 << 42).unwrap();
+    let mut dd = Command::new("dd");
+    dd.args(["if=file", "bs=64M", "iflag=direct"]).current_dir(at).stdout(Stdio::null());
+    let mut reader = Process::start(&mut dd);
+    let io = format!("/proc/{}/io", reader.id());
+    let progress = || fs::read_to_string(&io).unwrap();
+    until("he reads", || (!progress().contains("wchar: 0")).then_some(()));
+    server.kill();
+    until("he waits", || {
+        let before = progress();
+        std::thread::sleep(Duration::from_secs(1));
+        (progress() == before).then_some(())
+    });
+    reader.signal(Signal::KILL);
+    assert!(!reader.end().success());
 }
 
 #[test]

@@ -68,7 +68,7 @@ pub use sync::Synced;
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
 use super::op::{
-    Caller, Handle, Lent, Op, OpError, Reply, Request, Statfs, Stretch, Transfer, WriteAt,
+    Caller, Handle, Lent, Op, OpError, Reply, Request, Seen, Statfs, Stretch, Transfer, WriteAt,
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
@@ -300,8 +300,8 @@ pub struct Task {
     sync: Option<u64>,
     /// A handle that is closed when it ends: it has opened it, or is to close it.
     opened: Option<Handle>,
-    /// See [`size`](Self::size).
-    size: Option<u64>,
+    /// See [`seen`](Self::seen).
+    seen: Option<Seen>,
 }
 
 impl Task {
@@ -343,7 +343,7 @@ impl Task {
             refused: None,
             sync: None,
             opened: None,
-            size: None,
+            seen: None,
         }
     }
 
@@ -386,10 +386,10 @@ impl Task {
         (!self.changed).then_some(Err(nothing))
     }
 
-    /// How long the file was when it last ran, if it opens or reads one.
+    /// What the file was like when it last ran, if it opens or reads one.
     #[must_use]
-    pub fn size(&self) -> Option<u64> {
-        self.size
+    pub fn seen(&self) -> Option<Seen> {
+        self.seen
     }
 
     /// Whether it has truncated a file that was there before.

@@ -679,15 +679,15 @@ impl<'m> LockClient<'m> {
     /// Starts to give a lock back, or lowers what a revoke at work will leave.
     fn start_revoke(&mut self, now: Instant, slot: u32, to: Mode, phase: Phase) {
         let lock = &mut self.locks[slot as usize];
+        let hearing = lock.recalled_until(to);
         match &mut lock.revoke {
             Some(revoke) => {
                 if !to.covers(revoke.to) {
-                    revoke.to = to;
+                    (revoke.to, revoke.hearing) = (to, hearing);
                     revoke.disturbed = true;
                 }
             }
             None => {
-                let hearing = lock.recalled_until(to);
                 lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, hearing });
                 self.revoking.push_back(self.in_revoking, slot);
             }

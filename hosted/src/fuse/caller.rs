@@ -71,6 +71,12 @@ pub fn is_ending(pid: u32) -> bool {
     status(pid).is_none_or(|status| is_killed(&status))
 }
 
+/// The same only of one that can be seen.
+#[must_use]
+pub fn is_dying(pid: u32) -> bool {
+    status(pid).is_some_and(|status| is_killed(&status))
+}
+
 /// How long a thread runs at most, of its own time, from when an answer has woken it until it has
 /// entered that into the kernel's memory: some 2 us.
 const HEARING_NANOS: u64 = 50_000;

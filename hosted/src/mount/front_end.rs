@@ -14,7 +14,7 @@ use super::queries;
 use super::report::{Counted, Facts, Tally};
 use super::sizes::Sizes;
 use super::watch::Watch;
-use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_member};
+use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_dying, is_member};
 use crate::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
 use outrider_core::client::op::{
@@ -241,7 +241,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         front_end.spawn("interrupts".to_owned(), |this| {
             while let Some(ended) = this.interrupts.next() {
-                ended.into_iter().for_each(|id| this.give_up(id));
+                ended.into_iter().chain(this.killed_readers()).for_each(|id| this.give_up(id));
             }
         })?;
         front_end.spawn("watch".to_owned(), Self::keep_watch)?;
@@ -313,11 +313,16 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Says whether data may be moved, and anything kept: as long as the lease of the core lasts.
     pub fn allow_transfers(&self, leave: Leave) {
         if self.movers.allow(leave) && !leave.holds() {
-            let next = locked(&self.pages).lose_lease(leave == Leave::Ended);
-            self.go_on(next);
-            if let Some(this) = self.this.upgrade() {
-                self.droppers.run(move || this.beliefs.lose_lease());
-            }
+            self.lose_lease(leave);
+        }
+    }
+
+    /// Has the kernel forget what it can.
+    fn lose_lease(&self, leave: Leave) {
+        let next = locked(&self.pages).lose_lease(leave == Leave::Ended);
+        self.go_on(next);
+        if let Some(this) = self.this.upgrade() {
+            self.droppers.run(move || this.beliefs.lose_lease());
         }
     }
 
@@ -508,6 +513,17 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.deliver(&mut answers);
     }
 
+    /// Reads whose threads are being killed. Of those with O_DIRECT the kernel may not say so.
+    fn killed_readers(&self) -> Vec<RequestId> {
+        let mut readers = BTreeMap::<u32, Vec<RequestId>>::new();
+        for (id, pending) in locked(&self.pending).iter() {
+            if let Paging::ReadsPast(_) = pending.paging {
+                readers.entry(pending.pid).or_default().push(*id);
+            }
+        }
+        readers.into_iter().filter(|(pid, _)| is_dying(*pid)).flat_map(|(_, ids)| ids).collect()
+    }
+
     /// Ends a request that nobody waits for any more, if it can end.
     fn give_up(&self, id: RequestId) {
         // Who hands it to the core just now looks at this before, or is overtaken by nothing.
@@ -561,7 +577,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         if let Some(replies) = self.replies.get() {
             let next =
-                self.note_paging(replies, (id, pending.pid), pending.paging, &result, valid.size);
+                self.note_paging(replies, (id, pending.pid), pending.paging, &result, valid.seen);
             self.reply(replies, id, result, lent.as_ref(), pending, valid);
             // Each would end below this call, and let the next go.
             next.into_iter().for_each(|next| self.hand_on(next));
@@ -776,6 +792,9 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
     }
 
     fn handle_interrupt(&self, id: RequestId) -> bool {
+        if locked(&self.sizes).held().any(|ended| ended.id == id) {
+            return true;
+        }
         let (pid, locks) = match locked(&self.pending).get_mut(&id) {
             Some(pending) => {
                 pending.signal = Signal::Came;

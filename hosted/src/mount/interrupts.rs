@@ -22,6 +22,8 @@ const AGAIN: Duration = Duration::from_millis(250);
 struct Signalled {
     /// Which thread waits for each.
     requests: BTreeMap<RequestId, u32>,
+    /// One has come since they were looked at.
+    is_new: bool,
     closing: bool,
 }
 
@@ -41,7 +43,9 @@ impl Interrupts {
 
     /// A signal has come for the thread that waits for this request.
     pub(super) fn add(&self, id: RequestId, pid: u32) {
-        self.signalled().requests.insert(id, pid);
+        let mut signalled = self.signalled();
+        signalled.requests.insert(id, pid);
+        signalled.is_new = true;
         self.news.notify_one();
     }
 
@@ -50,27 +54,18 @@ impl Interrupts {
         self.signalled().requests.remove(&id);
     }
 
-    /// Waits for requests that are to be given up, and forgets them. None when it is closed.
+    /// Waits for a signal, or for [`AGAIN`]: the requests that are to be given up then, which are
+    /// forgotten. None when it is closed.
     pub(super) fn next(&self) -> Option<Vec<RequestId>> {
-        let mut signalled = self.signalled();
-        while !signalled.closing {
-            let waiting = signalled.requests.clone();
-            drop(signalled);
-            let ending = waiting.iter().filter(|(_, pid)| is_ending(**pid));
-            let ended: Vec<_> = ending.map(|(id, _)| *id).collect();
-            signalled = self.signalled();
-            if !ended.is_empty() {
-                signalled.requests.retain(|id, _| !ended.contains(id));
-                return Some(ended);
-            }
-            signalled = if signalled.requests.is_empty() {
-                self.news.wait(signalled).unwrap_or_else(PoisonError::into_inner)
-            } else {
-                let woken = self.news.wait_timeout(signalled, AGAIN);
-                woken.unwrap_or_else(PoisonError::into_inner).0
-            };
-        }
-        None
+        let is_quiet = |at: &mut Signalled| !at.closing && !std::mem::take(&mut at.is_new);
+        let woken = self.news.wait_timeout_while(self.signalled(), AGAIN, is_quiet);
+        let signalled = woken.unwrap_or_else(PoisonError::into_inner).0;
+        let waiting = (!signalled.closing).then(|| signalled.requests.clone())?;
+        drop(signalled);
+        let ending = waiting.iter().filter(|(_, pid)| is_ending(**pid));
+        let ended: Vec<_> = ending.map(|(id, _)| *id).collect();
+        self.signalled().requests.retain(|id, _| !ended.contains(id));
+        Some(ended)
     }
 
     /// Ends the wait for good.

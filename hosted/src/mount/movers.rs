@@ -342,6 +342,11 @@ impl Movers {
         is_new
     }
 
+    /// What was allowed last.
+    pub(super) fn leave(&self) -> Leave {
+        self.jobs().leave
+    }
+
     /// Lets the threads end when there are no jobs left.
     pub(super) fn close(&self) {
         self.ring.close();

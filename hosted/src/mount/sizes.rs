@@ -17,12 +17,13 @@
 //!   behind that size, however long it must wait for that page. The size grows only when cutters
 //!   have heard. Reads of pages don't wait for one who may be waiting for them.
 //! * No size is set while one is being raised, which could come later.
-//! * Raising has the kernel throw away the answer that has waited for it. So it is not done for one
-//!   that may bring other rights than the kernel knows.
+//! * Raising has the kernel throw away all attributes that are on their way. So nothing is raised
+//!   while it may not know the file's rights: those come first.
 //! * While an answer is held, a job is at work for it.
 //!
 //! What this module deliberately doesn't know: threads, the kernel, the core.
 
+use outrider_core::client::op::Rights;
 use outrider_core::format::Ino;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -35,18 +36,16 @@ const RECENT: usize = 4093;
 /// Cutters that are remembered of one file.
 const CUTTERS_MAX: usize = 32;
 
-/// Permissions, owner and group.
-pub(super) type Rights = (u16, u32, u32);
-
 /// What an answer does with the size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Act {
     /// It tells it, with the other attributes. If it is prompt, no recall has come in between.
-    Tells { rights: Rights, is_prompt: bool },
+    Tells { is_prompt: bool },
     /// The kernel takes it in any case.
     Sets,
-    /// The kernel takes it if it knows a smaller one. The file may be longer.
-    Extends,
+    /// The kernel takes it if it knows a smaller one. The file may be longer; and shorter, if it
+    /// appends, for the kernel counts on from the size that it knew.
+    Extends { appends: bool },
     /// It opens a file that has it.
     Opens { writes: bool },
     /// It reads one, past the pages.
@@ -60,6 +59,8 @@ pub(super) enum Act {
 pub(super) struct Mention {
     pub(super) ino: Ino,
     pub(super) size: u64,
+    /// None of an answer that sets or extends the size only.
+    pub(super) rights: Option<Rights>,
     pub(super) act: Act,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct Answer<T> {
 pub(super) enum Job {
     /// To [raise](Sizes::raise) the size.
     Raise(Ino),
-    /// To lower it, for this thread.
+    /// To [lower](Sizes::lower) it, for this thread.
     Lower(Ino, u32),
 }
 
@@ -102,16 +103,18 @@ struct Known {
 }
 
 impl Known {
-    fn exactly(size: u64) -> Known {
-        Known { least: size, most: size, rights: None }
-    }
-
     fn may_be(&mut self, size: u64) {
         (self.least, self.most) = (self.least.min(size), self.most.max(size));
     }
 
-    fn tell_rights(&mut self, rights: Rights, is_prompt: bool) {
-        self.rights = Some(rights).filter(|rights| is_prompt || self.rights == Some(*rights));
+    /// It hears an answer, which something that has `stirred` the inode may have overtaken.
+    fn hear_rights(&mut self, Mention { rights, act, .. }: Mention, stirred: bool) {
+        match act {
+            Act::Sets => self.rights = rights.or(self.rights),
+            Act::Tells { is_prompt: true } if !stirred => self.rights = rights,
+            Act::Tells { .. } if self.rights != rights => self.rights = None,
+            _ => {}
+        }
     }
 }
 
@@ -127,13 +130,18 @@ enum Raising {
 #[derive(Debug)]
 struct File {
     opens: usize,
-    /// The newest size that the core has seen, and the order of that answer.
+    /// The newest that the core has seen, and the order of that answer.
     size: u64,
+    rights: Option<Rights>,
     order: u64,
     known: Known,
     /// Somebody may read through pages.
     is_paged: bool,
+    /// It was written or raised since attributes were told.
+    is_stirred: bool,
     cutters: VecDeque<u32>,
+    /// Who has appended last, and may not have heard that.
+    appender: Option<u32>,
     raising: Raising,
     is_lowering: bool,
     /// The thread that asks for that.
@@ -142,9 +150,9 @@ struct File {
 
 impl File {
     /// The core has made an answer.
-    fn see(&mut self, pid: u32, order: u64, Mention { size, act, .. }: Mention) {
-        if act != Act::Extends && order >= self.order {
-            (self.size, self.order) = (size, order);
+    fn see(&mut self, pid: u32, order: u64, Mention { size, rights, act, .. }: Mention) {
+        if rights.is_some() && order >= self.order {
+            (self.size, self.rights, self.order) = (size, rights, order);
             self.known.may_be(size);
         }
         self.opens += usize::from(matches!(act, Act::Opens { .. }));
@@ -156,23 +164,29 @@ impl File {
     }
 
     /// The job that an answer waits for.
-    fn awaits(&self, pid: u32, Mention { ino, size, act }: Mention) -> Option<Job> {
-        let is_small = self.known.least < size.min(self.size);
+    fn awaits(&self, pid: u32, Mention { ino, size, act, .. }: Mention) -> Option<Job> {
+        let is_small = self.known.least < size.min(self.size) && self.may_raise();
+        let is_under_way = self.raising == Raising::UnderWay;
         let waits = match act {
             Act::Tells { .. } if self.asker == Some(pid) => false,
-            Act::Tells { rights, .. } if self.known.rights == Some(rights) => {
-                is_small || self.raising == Raising::UnderWay
-            }
-            Act::Tells { .. } | Act::Sets => self.raising == Raising::UnderWay,
-            Act::Extends => self.is_paged && self.known.least < size && self.has_cutters(),
+            Act::Tells { .. } => is_small || is_under_way,
+            Act::Sets => is_under_way,
+            Act::Extends { .. } => self.is_paged && self.known.least < size && self.has_cutters(),
             Act::Opens { .. } | Act::Reads => is_small,
-            Act::ReadsPages { is_short: true } if self.raising == Raising::UnderWay => true,
+            // What waits for that may let the size grow too far.
+            Act::ReadsPages { is_short: true } if is_under_way || self.raising == Raising::Due => {
+                true
+            }
             Act::ReadsPages { is_short: true } if self.known.most > self.size => {
                 return Some(Job::Lower(ino, pid));
             }
             Act::ReadsPages { .. } => is_small && self.raising != Raising::CutterWaits,
         };
         waits.then_some(Job::Raise(ino))
+    }
+
+    fn may_raise(&self) -> bool {
+        self.known.rights == self.rights
     }
 
     fn has_cutters(&self) -> bool {
@@ -190,16 +204,20 @@ impl File {
     }
 
     /// An answer is being written.
-    fn write(&mut self, pid: u32, Mention { size, act, .. }: Mention) {
+    fn write(&mut self, pid: u32, mention @ Mention { size, act, .. }: Mention) {
         let known = &mut self.known;
+        known.hear_rights(mention, self.is_stirred);
         match act {
             // Beside readers of pages it counts that the thread may not have heard yet.
             Act::Sets if !self.is_paged => (known.least, known.most) = (size, size),
-            Act::Extends => {
+            Act::Extends { appends } => {
+                self.is_stirred = true;
+                self.appender = appends.then_some(pid).or(self.appender);
                 known.most = known.most.max(size);
                 known.least = known.least.max(if self.is_paged { 0 } else { size });
             }
             Act::Tells { .. } | Act::Sets => {
+                self.is_stirred = false;
                 known.may_be(size);
                 if known.least < known.most {
                     self.cutters.truncate(CUTTERS_MAX - 1);
@@ -207,9 +225,6 @@ impl File {
                 }
             }
             Act::Opens { .. } | Act::Reads | Act::ReadsPages { .. } => {}
-        }
-        if let Act::Tells { rights, is_prompt } = act {
-            known.tell_rights(rights, is_prompt);
         }
     }
 }
@@ -250,9 +265,15 @@ impl<T> Sizes<T> {
         }
     }
 
-    /// How long an open file was when it was seen last.
-    pub(super) fn size(&self, ino: Ino) -> Option<u64> {
-        self.files.get(&ino).map(|file| file.size)
+    /// The answers that wait.
+    pub(super) fn held(&self) -> impl Iterator<Item = &T> {
+        self.held.iter().map(|answer| &answer.body)
+    }
+
+    /// The size to which the kernel's is to be lowered, and who must hear first.
+    pub(super) fn lower(&mut self, ino: Ino) -> (u64, Option<u32>) {
+        let file = self.at_work(ino);
+        (file.size, file.appender.take())
     }
 
     /// The size to which the kernel's is to be raised now; or cutters who must hear first.
@@ -262,7 +283,7 @@ impl<T> Sizes<T> {
             return Err(std::mem::take(&mut file.cutters).into());
         }
         file.raising = Raising::UnderWay;
-        Ok(file.size)
+        Ok(if file.may_raise() { file.size } else { 0 })
     }
 
     /// Takes what a job says. Gives the answers that are to be written, and jobs for after that.
@@ -272,12 +293,16 @@ impl<T> Sizes<T> {
             Report::CutterWaits => file.raising = Raising::CutterWaits,
             Report::Raised(size) => {
                 file.raising = Raising::No;
+                file.is_stirred |= size > 0;
                 file.known.least = file.known.least.max(size.min(file.size));
                 file.known.most = file.known.most.max(size);
             }
             Report::Asks(pid) => file.asker = Some(pid),
             Report::Lowered => {
-                (file.is_lowering, file.asker, file.known.most) = (false, None, file.size);
+                (file.is_lowering, file.asker) = (false, None);
+                if file.appender.is_none() {
+                    file.known.most = file.size;
+                }
             }
         }
         let (mut answers, mut jobs) = (Vec::new(), Vec::new());
@@ -314,10 +339,13 @@ impl<T> Sizes<T> {
         self.files.entry(mention.ino).or_insert(File {
             opens: 0,
             size: mention.size,
+            rights: mention.rights,
             order: 0,
             known,
             is_paged: false,
+            is_stirred: false,
             cutters: VecDeque::new(),
+            appender: None,
             raising: Raising::No,
             is_lowering: false,
             asker: None,
@@ -328,19 +356,18 @@ impl<T> Sizes<T> {
     fn remember(&mut self, mention: &Mention) {
         let mut known = self.remembered(mention);
         known.may_be(mention.size);
-        if let Act::Tells { is_prompt: true, .. } | Act::Sets = mention.act {
-            known = Known::exactly(mention.size);
+        if let Act::Tells { is_prompt: true } | Act::Sets = mention.act {
+            (known.least, known.most) = (mention.size, mention.size);
         }
-        if let Act::Tells { rights, is_prompt } = mention.act {
-            known.tell_rights(rights, is_prompt);
-        }
+        known.hear_rights(*mention, false);
         self.recent[place(mention.ino)] = Some((mention.ino, known));
     }
 
     /// What was told long ago still holds, or the kernel would have asked before it opens.
     fn remembered(&self, mention: &Mention) -> Known {
         let recent = self.recent[place(mention.ino)].filter(|(ino, _)| *ino == mention.ino);
-        recent.map_or(Known::exactly(mention.size), |(_, known)| known)
+        let Mention { size, rights, .. } = *mention;
+        recent.map_or(Known { least: size, most: size, rights }, |(_, known)| known)
     }
 
     fn at_work(&mut self, ino: Ino) -> &mut File {

@@ -22,11 +22,13 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_RESIZED: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Watched {
-    /// When the last look began; none while one is due.
+    /// When it was looked under last; none while that is due.
     looked: Option<Instant>,
     pause: Duration,
+    /// How many files were looked at. If it goes before all were, the others come first next time.
+    looks: usize,
 }
 
 #[derive(Debug, Default)]
@@ -62,9 +64,26 @@ impl Watch {
     /// The lock goes, or couldn't be had.
     pub(super) fn lose(&self, name: LockName) {
         let mut locks = self.locks();
-        if let Some(&Watched { looked: Some(looked), pause }) = locks.watched.get(&name) {
+        if let Some(&Watched { looked: Some(looked), pause, .. }) = locks.watched.get(&name) {
             self.plan(&mut locks, name, next_pause(pause, looked.elapsed()));
         }
+    }
+
+    /// A look under it has ended, however long it has waited.
+    pub(super) fn note_look(&self, name: LockName, has_seen: bool) {
+        if let Some(watched) = self.locks().watched.get_mut(&name) {
+            watched.looked = watched.looked.map(|_| Instant::now());
+            watched.looks += 1;
+        }
+        if !has_seen {
+            self.lose(name);
+        }
+    }
+
+    /// Whether more may be looked at under it without a pause.
+    pub(super) fn is_kept(&self, name: LockName) -> bool {
+        let locks = self.locks();
+        !locks.is_closed && locks.watched.get(&name).is_some_and(|at| at.looked.is_some())
     }
 
     /// A file under it has another size.
@@ -85,11 +104,12 @@ impl Watch {
                 locks =
                     self.news.wait_timeout(locks, left).unwrap_or_else(PoisonError::into_inner).0;
             } else if let Some((_, name)) = locks.due.pop_first()
-                && let Some(Watched { pause, .. }) = locks.watched.remove(&name)
-                && let files = open(&name)
-                && !files.is_empty()
+                && let Some(watched) = locks.watched.remove(&name)
+                && let mut files = open(&name)
+                && let Some(first) = watched.looks.checked_rem(files.len())
             {
-                locks.watched.insert(name, Watched { looked: Some(now), pause });
+                files.rotate_left(first);
+                locks.watched.insert(name, Watched { looked: Some(now), ..watched });
                 locks.looked = Some(now);
                 return Some(files);
             }
@@ -109,7 +129,8 @@ impl Watch {
 
     fn plan(&self, locks: &mut Locks, name: LockName, pause: Duration) {
         let due = (Instant::now() + pause, name);
-        locks.watched.insert(name, Watched { looked: None, pause });
+        let watched = locks.watched.entry(name).or_default();
+        (watched.looked, watched.pause) = (None, pause);
         locks.due.insert(due);
         if locks.due.first() == Some(&due) {
             self.news.notify_one();
@@ -130,15 +151,16 @@ mod tests {
     #[test]
     fn a_lock_is_looked_under_once_until_it_goes_and_only_with_open_files() {
         let (watch, [closed, open]) = (Watch::default(), [Ino(1), Ino(2000)].map(LockName::inode));
-        let files = |name: &LockName| Vec::from_iter((*name == open).then_some("file"));
+        let files = |name: &LockName| if *name == open { vec![1, 2] } else { Vec::new() };
         watch.add(closed);
-        for _ in 0..2 {
+        for order in [[1, 2], [2, 1]] {
             watch.add(open);
-            assert_eq!(watch.next(files), Some(vec!["file"]));
+            assert_eq!(watch.next(files), Some(order.to_vec()));
             watch.add(open);
             watch.lose(closed);
-            assert!(watch.locks().due.is_empty());
-            watch.lose(open);
+            assert!(watch.locks().due.is_empty() && watch.is_kept(open));
+            watch.note_look(open, false);
+            assert!(!watch.is_kept(open));
         }
         watch.close();
         assert_eq!(watch.next(files), None);

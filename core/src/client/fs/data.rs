@@ -66,7 +66,7 @@ impl Run<'_, '_, '_, '_> {
         self.claim(ino, false)?;
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.file(ino)?;
-        self.task.size = Some(inode.size);
+        self.task.seen = Some((&inode).into());
         match self.task.moving {
             Moving::No => {}
             Moving::Under(_) => return Err(Wait::Busy(ino).into()),

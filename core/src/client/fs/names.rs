@@ -16,7 +16,7 @@ use super::read::{Found, attr};
 use super::{ROOT, Run, Stop, Wait};
 use crate::client::op::{
     Attr, EntryWriter, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess, OpenHow, Reply,
-    SetAttr, TARGET_BYTES_MAX,
+    Seen, SetAttr, TARGET_BYTES_MAX,
 };
 use crate::format::Ino;
 use crate::format::item::{
@@ -515,7 +515,8 @@ impl Run<'_, '_, '_, '_> {
             OpenAccess::Execute => SEARCH,
         };
         self.may(&inode, if how.truncate { mask | WRITE } else { mask })?;
-        self.task.size = Some(if how.truncate { 0 } else { inode.size });
+        let size = if how.truncate { 0 } else { inode.size };
+        self.task.seen = Some(Seen { size, ..(&inode).into() });
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {

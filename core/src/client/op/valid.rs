@@ -1,7 +1,7 @@
 //! What of an answer may be believed without asking again.
 
 use super::Attr;
-use crate::format::item::FileKind;
+use crate::format::item::{FileKind, Inode};
 use crate::lock::client::beliefs::BRIEF;
 use core::time::Duration;
 
@@ -21,8 +21,32 @@ pub struct Valid {
     pub recalled: Option<u64>,
     /// Of two answers, the one with the higher number has seen the later state.
     pub order: u64,
-    /// How long the file was that it has opened or read.
-    pub size: Option<u64>,
+    /// The file that it has opened or read.
+    pub seen: Option<Seen>,
+}
+
+/// What a file was like when an answer was made that has no attributes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Seen {
+    /// Bytes.
+    pub size: u64,
+    /// Who may do what.
+    pub rights: Rights,
+}
+
+/// Permissions, owner and group.
+pub type Rights = (u16, u32, u32);
+
+impl From<&Inode> for Seen {
+    fn from(inode: &Inode) -> Seen {
+        Seen { size: inode.size, rights: (inode.permissions, inode.uid, inode.gid) }
+    }
+}
+
+impl From<&Attr> for Seen {
+    fn from(attr: &Attr) -> Seen {
+        Seen { size: attr.size, rights: (attr.permissions, attr.uid, attr.gid) }
+    }
 }
 
 impl Valid {

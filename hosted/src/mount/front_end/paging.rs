@@ -6,7 +6,7 @@
 use super::{Core, CoreHandle, FrontEnd, Pending, Waiting, locked};
 use crate::fuse::{Caching, Replies, have_run};
 use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
-use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId, WriteAt};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId, Seen, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
 use std::time::Duration;
@@ -56,9 +56,10 @@ impl<H: CoreHandle> FrontEnd<H> {
         (id, pid): (RequestId, u32),
         paging: Paging,
         result: &Result<Reply, OpError>,
-        size: Option<u64>,
+        seen: Option<Seen>,
     ) -> Vec<Next> {
         let open = |file: (Ino, _), access| {
+            let size = seen.map(|seen| seen.size);
             // O_DIRECT fills no pages, and has the kernel ask for the size if it could.
             let large = size.filter(|size| replies.is_large(*size) && !replies.is_direct(id));
             let caching = locked(&self.pages).open(file, access, pid, replies.caching(), large);

@@ -7,7 +7,7 @@ use super::{CoreHandle, Ended, FrontEnd, Pending, Waiting, What, locked};
 use crate::fuse::{Replies, have_cut, have_run, is_cutting, is_stuck};
 use crate::mount::sizes::{Act, Answer, Job, Mention, Report};
 use outrider_core::client::op::{
-    Attr, Caller, EntryReader, FallocateMode, Op, OpenHow, Reply, Request, RequestId, WriteAt,
+    Attr, Caller, EntryReader, FallocateMode, Op, OpenHow, Reply, Request, RequestId, Seen, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
@@ -25,7 +25,9 @@ const LOOK: RequestId = RequestId(1);
 /// No file has a byte here.
 const BEHIND_ALL: u64 = 1 << 63;
 /// How soon it is seen that a look has ended.
-const LOOK_PAUSE: Duration = Duration::from_millis(2);
+const LOOK_PAUSE: Duration = Duration::from_micros(500);
+/// How long one waits for its lock, and keeps the others waiting.
+const LOOK_MAX: Duration = Duration::from_secs(5);
 
 /// What a request has to do with the size of a file, as far as its answer doesn't say.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +40,7 @@ pub(super) enum Sizing {
     Reads(Ino),
     /// So many bytes.
     ReadsPages(Ino, u32),
-    Writes(Ino),
+    Writes(Ino, WriteAt),
     /// Up to there.
     Allocates(Ino, u64),
     Looks(Ino),
@@ -53,7 +55,9 @@ impl Sizing {
             Op::Open { ino, how } => Sizing::Opens(ino, how),
             Op::Read { ino, .. } => Sizing::Reads(ino),
             Op::ReadPages { ino, len, .. } => Sizing::ReadsPages(ino, len),
-            Op::Write { ino, at: WriteAt::Offset(_) | WriteAt::End, .. } => Sizing::Writes(ino),
+            Op::Write { ino, at: at @ (WriteAt::Offset(_) | WriteAt::End), .. } => {
+                Sizing::Writes(ino, at)
+            }
             Op::Fallocate {
                 ino,
                 at,
@@ -69,15 +73,14 @@ impl Sizing {
 /// What an answer has to do with sizes.
 fn mentions(replies: &Replies, Ended { id, pending, result, lent, valid }: &Ended) -> Vec<Mention> {
     let Ok(reply) = result else { return Vec::new() };
+    let seen = |ino, Seen { size, rights }, act| Mention { ino, size, rights: Some(rights), act };
     let of = |attr: &Attr, act| {
-        (attr.kind == FileKind::Regular).then_some(Mention { ino: attr.ino, size: attr.size, act })
+        (attr.kind == FileKind::Regular).then(|| seen(attr.ino, attr.into(), act))
     };
-    let tells = |attr: &Attr| {
-        let rights = (attr.permissions, attr.uid, attr.gid);
-        of(attr, Act::Tells { rights, is_prompt: !valid.attributes.is_zero() })
-    };
-    let found = |ino, act| valid.size.map(|size| Mention { ino, size, act });
-    let extends = |ino, size| Mention { ino, size, act: Act::Extends };
+    let tells = |attr: &Attr| of(attr, Act::Tells { is_prompt: !valid.attributes.is_zero() });
+    let found = |ino, act| valid.seen.map(|file| seen(ino, file, act));
+    let resizes = |ino, size, act| Mention { ino, size, rights: None, act };
+    let extends = |ino, size, appends| resizes(ino, size, Act::Extends { appends });
     let opens = |how: OpenHow| Act::Opens { writes: how.access.writes() };
     let mentions = match (pending.sizing, reply) {
         (Sizing::Lists, _) => {
@@ -90,16 +93,17 @@ fn mentions(replies: &Replies, Ended { id, pending, result, lent, valid }: &Ende
         (Sizing::Creates(how), Reply::Created(attr, _)) => [of(attr, opens(how)), tells(attr)],
         (_, Reply::Created(attr, _)) => [of(attr, Act::Opens { writes: true }), tells(attr)],
         (Sizing::Opens(ino, how), _) => {
-            [found(ino, opens(how)), found(ino, Act::Sets).filter(|_| how.truncate)]
+            [found(ino, opens(how)), how.truncate.then(|| resizes(ino, 0, Act::Sets))]
         }
         (Sizing::Reads(ino) | Sizing::Looks(ino), _) => [found(ino, Act::Reads), None],
         (Sizing::ReadsPages(ino, len), Reply::Count(count)) => {
             [found(ino, Act::ReadsPages { is_short: *count < len }), None]
         }
-        (Sizing::Writes(ino), Reply::Count(count)) => {
-            [replies.written_at(*id).map(|at| extends(ino, at + u64::from(*count))), None]
+        (Sizing::Writes(ino, at), Reply::Count(count)) => {
+            let end = replies.written_at(*id).map(|at| at + u64::from(*count));
+            [end.map(|end| extends(ino, end, at == WriteAt::End)), None]
         }
-        (Sizing::Allocates(ino, end), _) => [Some(extends(ino, end)), None],
+        (Sizing::Allocates(ino, end), _) => [Some(extends(ino, end, false)), None],
         (_, _) => [None, None],
     };
     mentions.into_iter().flatten().collect()
@@ -108,8 +112,8 @@ fn mentions(replies: &Replies, Ended { id, pending, result, lent, valid }: &Ende
 impl<H: CoreHandle> FrontEnd<H> {
     /// Has an answer written when the kernel's sizes allow it. Doesn't wait.
     pub(super) fn answer_sized(&self, ended: Ended) {
-        if let (Sizing::Looks(ino), Err(_)) = (ended.pending.sizing, &ended.result) {
-            self.watch.lose(LockName::inode(ino));
+        if let Sizing::Looks(ino) = ended.pending.sizing {
+            self.watch.note_look(LockName::inode(ino), ended.result.is_ok());
         }
         let mentions = self.replies.get().map(|at| mentions(at, &ended)).unwrap_or_default();
         if mentions.is_empty() {
@@ -122,7 +126,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             Ok(ended) => return self.answer(ended),
             Err(job) => job.into_iter().for_each(|job| self.start(job)),
         }
-        if let Sizing::Writes(ino) = sizing {
+        if let Sizing::Writes(ino, _) = sizing {
             // It waits for a cutter, who may wait for a page that stands in line behind it.
             let next = locked(&self.pages).leave(ino, id, None);
             next.into_iter().for_each(|next| self.hand_on(next));
@@ -143,6 +147,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         let (answers, jobs) = locked(&self.sizes).report(ino, report);
         answers.into_iter().for_each(|ended| self.answer(ended));
         jobs.into_iter().for_each(|job| self.start(job));
+        // The answers may have had memory that others wait for, and pages that were left out.
+        self.deliver(&mut self.feed(None));
+        let leave = self.movers.leave();
+        if !leave.holds() {
+            self.lose_lease(leave);
+        }
     }
 
     fn raise(&self, replies: Replies, ino: Ino) {
@@ -175,11 +185,11 @@ impl<H: CoreHandle> FrontEnd<H> {
         let is_late = || began.elapsed() > CORRECTING_MAX;
         let find = || [pid].iter().chain(&readers).find_map(|pid| replies.descriptor(*pid, ino));
         // Who has no descriptor has mapped the file, and reads zeros behind its end anyway.
-        while !is_late()
-            && let Some(descriptor) = find()
-        {
-            let size = locked(&self.sizes).size(ino);
-            if descriptor.known_size().is_some_and(|known| Some(known) <= size) {
+        loop {
+            let (size, appender) = locked(&self.sizes).lower(ino);
+            have_run(appender);
+            let Some(descriptor) = find().filter(|_| !is_late()) else { break };
+            if descriptor.known_size().is_some_and(|known| known <= size) {
                 break;
             }
             let asks = |pid| self.report(ino, Report::Asks(pid));
@@ -217,10 +227,12 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Looks at the sizes of open files when the [watch](crate::mount::watch) says so.
     pub(super) fn keep_watch(&self) {
         while let Some(files) = self.watch.next(|name| locked(&self.pages).readable_under(name)) {
-            files
-                .into_iter()
-                .take_while(|_| !self.watch.is_closed())
-                .for_each(|ino| self.look(ino));
+            for ino in files {
+                self.look(ino);
+                if !self.watch.is_kept(LockName::inode(ino)) {
+                    break;
+                }
+            }
         }
     }
 
@@ -230,7 +242,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         let Some(handle) = readable_by().filter(|_| !self.is_failing()) else {
             return self.watch.lose(LockName::inode(ino));
         };
-        let (at, len) = (BEHIND_ALL, 1);
+        let (at, len, began) = (BEHIND_ALL, 1, Instant::now());
         let pending = Pending::new(0, What::Read { at, len, room: None }, None);
         locked(&self.pending).insert(LOOK, Pending { sizing: Sizing::Looks(ino), ..pending });
         let op = Op::ReadPages { ino, handle, at, len, stores: false };
@@ -238,7 +250,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             Request { caller: Caller::checked(0, 0, 0), now: Time::default(), op, lent: None };
         self.deliver(&mut self.feed(Some(Waiting { id: LOOK, request })));
         while locked(&self.pending).contains_key(&LOOK) && !self.watch.is_closed() {
-            if readable_by().is_none() {
+            if readable_by().is_none() || began.elapsed() > LOOK_MAX {
                 self.give_up(LOOK);
             }
             std::thread::sleep(LOOK_PAUSE);

@@ -4,14 +4,26 @@ use super::{Act, Answer, Job, Mention, Report, Sizes};
 use outrider_core::format::Ino;
 
 const FILE: Ino = Ino(2000);
-const TELLS: Act = Act::Tells { rights: (0o644, 0, 0), is_prompt: true };
+const TELLS: Act = Act::Tells { is_prompt: true };
+const APPENDS: Act = Act::Extends { appends: true };
 const LAST_PAGE: Act = Act::ReadsPages { is_short: true };
 const PAGES: Act = Act::ReadsPages { is_short: false };
 const RAISE: Result<u32, Option<Job>> = Err(Some(Job::Raise(FILE)));
 
 /// The core has made answers in the order of their threads.
 fn enter(sizes: &mut Sizes<u32>, pid: u32, act: Act, size: u64) -> Result<u32, Option<Job>> {
-    let mentions = vec![Mention { ino: FILE, size, act }];
+    enter_as(sizes, pid, act, size, 0o644)
+}
+
+fn enter_as(
+    sizes: &mut Sizes<u32>,
+    pid: u32,
+    act: Act,
+    size: u64,
+    mode: u16,
+) -> Result<u32, Option<Job>> {
+    let rights = (act != APPENDS).then_some((mode, 0, 0));
+    let mentions = vec![Mention { ino: FILE, size, rights, act }];
     sizes.enter(pid.into(), Answer { pid, mentions, body: pid })
 }
 
@@ -33,7 +45,7 @@ fn nothing_waits_while_no_other_host_resizes_a_file() {
     let sizes = &mut opened(false);
     assert!([LAST_PAGE, TELLS].iter().all(|act| enter(sizes, 2, *act, 100).is_ok()));
     let sizes = &mut opened(true);
-    for (act, size) in [(Act::Extends, 200), (Act::Sets, 5), (Act::Extends, 50)] {
+    for (act, size) in [(APPENDS, 200), (Act::Sets, 5), (APPENDS, 50)] {
         assert!([act, TELLS, Act::Reads].iter().all(|act| enter(sizes, 2, *act, size).is_ok()));
     }
     sizes.close(FILE);
@@ -77,7 +89,7 @@ fn a_size_grows_when_the_cutter_has_heard_and_his_page_comes_before() {
     assert_eq!(enter(sizes, 3, PAGES, 9000), RAISE);
     assert_eq!(sizes.raise(FILE), Err(vec![2]));
     assert_eq!(enter(sizes, 4, TELLS, 9000), Err(None));
-    assert_eq!(enter(sizes, 5, Act::Extends, 8000), Err(None));
+    assert_eq!(enter(sizes, 5, APPENDS, 8000), Err(None));
     assert_eq!(sizes.report(FILE, Report::CutterWaits), (vec![3], vec![]));
     assert_eq!(raise(sizes, 9000), [4, 5]);
 }
@@ -95,9 +107,30 @@ fn a_truncation_is_not_undone() {
 #[test]
 fn new_rights_are_not_thrown_away() {
     let sizes = &mut opened(false);
-    let tells = |is_prompt| Act::Tells { rights: (0o600, 0, 0), is_prompt };
-    assert_eq!(enter(sizes, 2, tells(false), 200), Ok(2));
-    assert_eq!(enter(sizes, 3, tells(true), 300), Ok(3));
-    assert_eq!(enter(sizes, 4, tells(true), 400), RAISE);
-    assert_eq!(sizes.raise(FILE), Err(vec![3, 2]));
+    let acts = [Act::Reads, Act::Tells { is_prompt: false }, PAGES, TELLS];
+    assert!(acts.iter().all(|act| enter_as(sizes, 2, *act, 200, 0o600).is_ok()));
+    assert_eq!(enter_as(sizes, 3, TELLS, 300, 0o600), RAISE);
+
+    let sizes = &mut opened(false);
+    assert_eq!(enter_as(sizes, 2, Act::Sets, 100, 0o666), Ok(2));
+    assert_eq!(enter(sizes, 3, TELLS, 200), Ok(3), "those from before are new again");
+}
+
+#[test]
+fn rights_that_a_raising_has_overtaken_are_told_again() {
+    let sizes = &mut opened(false);
+    assert_eq!((enter(sizes, 2, Act::Reads, 200), sizes.raise(FILE)), (RAISE, Ok(200)));
+    assert_eq!(enter_as(sizes, 3, TELLS, 300, 0o600), Err(None));
+    assert_eq!(sizes.report(FILE, Report::Raised(200)), (vec![2, 3], vec![]));
+    assert_eq!(enter_as(sizes, 4, TELLS, 400, 0o600), Ok(4));
+}
+
+#[test]
+fn a_size_is_lowered_after_an_appender_has_counted_on_from_the_old_one() {
+    let (sizes, lower) = (&mut opened(false), Job::Lower(FILE, 2));
+    assert_eq!(enter(sizes, 2, LAST_PAGE, 10), Err(Some(lower)));
+    assert_eq!(enter(sizes, 3, APPENDS, 110), Ok(3));
+    assert_eq!(sizes.report(FILE, Report::Lowered), (vec![], vec![lower]));
+    assert_eq!(sizes.lower(FILE), (10, Some(3)));
+    assert_eq!(sizes.report(FILE, Report::Lowered), (vec![2], vec![]));
 }

@@ -57,7 +57,8 @@ pub(super) fn told_and_paging() -> Result<(), Violation> {
     world.run_until(MINUTE, |world| has_ended(world, MAPPER, after))?;
     let mapper: &Platform = world.guest(MAPPER).expect("it runs");
     let [before, after] = [before, after].map(|call| mapper.valid(call));
-    let is_right = (before.size, after.size) == (Some(3), Some(6)) && before.order < after.order;
+    let sizes = [before, after].map(|valid| valid.seen.map(|seen| seen.size));
+    let is_right = sizes == [Some(3), Some(6)] && before.order < after.order;
     require(world, is_right, "pages came with the wrong size")
 }
 
