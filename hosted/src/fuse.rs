@@ -86,6 +86,7 @@ mod chattr;
 mod decode;
 mod device;
 mod encode;
+mod hearing;
 mod intake;
 mod mounting;
 mod notify;
@@ -95,12 +96,10 @@ mod wire;
 
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
-pub use caller::{
-    Ids, Reach, have_cut, have_heard, have_run, is_cutting, is_dying, is_ending, is_member,
-    is_stuck, is_truncating, reach,
-};
+pub use caller::{Ids, Reach, is_dying, is_ending, is_member, is_truncating, reach};
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
+pub use hearing::{have_cut, have_heard, have_run, is_cutting, is_stuck};
 pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 pub use size::Descriptor;

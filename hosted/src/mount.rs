@@ -46,6 +46,7 @@
 
 mod ahead;
 mod beliefs;
+mod core;
 mod crew;
 mod data;
 mod failed_writes;
@@ -62,8 +63,9 @@ mod sizes;
 mod streams;
 mod watch;
 
+pub use self::core::{Core, CoreHandle};
 pub use data::DataDevice;
-pub use front_end::{Core, CoreHandle, FrontEnd};
+pub use front_end::FrontEnd;
 pub use latency::{RANGES, range_end};
 pub use memory::Piece;
 pub use movers::Leave;
