@@ -71,6 +71,7 @@ def kept():
     os.truncate(large, 17 << 20)
     after = [content(large) and reads() for _ in range(3)]
     assert after[1] == after[2]
+    os.unlink(large)
     paths = make("kept", b"first")
     assert content(paths[1]) == b"first"
     before, old = reads(), os.stat(paths[1])
