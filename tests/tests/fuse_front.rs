@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
+use crate::process::until;
 use outrider_core::client::op::{FallocateMode, NameBuf, Op, OpError, Reply, Request, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
@@ -438,7 +439,8 @@ fn many_threads_work_at_once() {
         }
     });
     assert_eq!(fs::read_dir(&rig.at).unwrap().count(), 0);
-    assert_eq!(rig.mount.replies().count_in_flight(), 0);
+    // The kernel tells of a last close after that has returned.
+    until("all is answered", || (rig.mount.replies().count_in_flight() == 0).then_some(()));
 }
 
 #[test]
