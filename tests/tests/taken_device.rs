@@ -6,6 +6,7 @@ use crate::loop_device::LoopDevice;
 use crate::process::{PATIENCE, Process, program, unused_port};
 use crate::volume::{Mount, Volume};
 use rustix::fs::OFlags;
+use rustix::process::Signal;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -112,10 +113,23 @@ fn a_server_is_refused_where_another_program_has_the_device() {
     let Some((device, _volume)) = made() else { return };
     let flags = OFlags::EXCL.bits().cast_signed();
     let taken = OpenOptions::new().read(true).custom_flags(flags).open(&device.0).unwrap();
-    let refused = outrider(&["server", "--slot", "0", device.name()]);
-    let said = String::from_utf8(refused.stderr).unwrap();
-    let user = format!("(process {}); stop what uses it first", std::process::id());
-    assert!(refused.status.code() == Some(1) && said.contains(&user), "{said}");
+    // Who looks for that program meets a file below /dev/shm whose file system doesn't answer.
+    let other = Volume::make("64M").unwrap();
+    let _server = other.serve();
+    let (mount, at) = other.mount_with("at", "nocache");
+    let mut shell = Command::new("sh");
+    shell.args(["-c", ": >file; exec <file; echo open >&2; exec sleep 600"]).current_dir(at);
+    let mut reader = Process::start(&mut shell);
+    reader.hear("open");
+    mount.process.signal(Signal::STOP);
+    thread::sleep(Duration::from_millis(50));
+    let mut server = Command::new(program());
+    let mut refused = Process::start(server.args(["server", "--slot", "0", device.name()]));
+    refused.hear(&format!("(process {}); stop what uses it first", std::process::id()));
+    assert_eq!(refused.end().code(), Some(1));
+    let status = std::fs::read_to_string(format!("/proc/{}/stat", mount.process.id())).unwrap();
+    assert!(status.contains(") T "), "it has waited until the witness ended that mount");
+    mount.kill();
     drop(taken);
     serve(&device).stop();
 }

@@ -3,12 +3,14 @@
 //! # Invariants
 //!
 //! * It ends at once: nothing is asked that could hang. Of the files that processes have open only
-//!   names are read, and below /dev numbers.
+//!   names are read, and below /dev the numbers that the kernel knows: anything may be mounted in
+//!   /dev/shm.
 //!
 //! What this module deliberately doesn't know: whether that is a reason to refuse something.
 
 use super::hold::number;
 use outrider_hosted::mounts::mounts;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -145,18 +147,19 @@ impl System {
     fn users(&self, path: &Path) -> Vec<u32> {
         let Ok(path) = path.canonicalize() else { return Vec::new() };
         let device = number(&path);
-        let is_it = |open: &Path| match device {
-            None => open == path,
-            // Another name may have the same number. What is elsewhere may hang.
-            Some(_) => open.starts_with("/dev") && number(open) == device,
+        let is_it = |descriptor: &Path| {
+            fs::read_link(descriptor).is_ok_and(|name| match device {
+                None => name == path,
+                // Another name may have the same number.
+                Some(_) => name.starts_with("/dev") && known_number(descriptor) == device,
+            })
         };
         let all = fs::read_dir(&self.proc).into_iter().flatten().flatten();
         let ids = all.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let others = ids.filter(|id| *id != std::process::id());
         let uses = |id: &u32| {
             let open = fs::read_dir(self.proc.join(format!("{id}/fd"))).into_iter().flatten();
-            let mut open = open.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
-            open.any(|open| is_it(&open))
+            open.flatten().any(|entry| is_it(&entry.path()))
         };
         others.filter(uses).collect()
     }
@@ -176,6 +179,13 @@ impl System {
         };
         name.chars().take(40).map(|c| if c.is_control() { '?' } else { c }).collect()
     }
+}
+
+/// The number of the block device that a descriptor in /proc leads to. Asks no file system.
+fn known_number(descriptor: &Path) -> Option<u64> {
+    let known = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    let is_block = FileType::from_raw_mode(known.stx_mode.into()) == FileType::BlockDevice;
+    is_block.then(|| makedev(known.stx_rdev_major, known.stx_rdev_minor))
 }
 
 fn shown(device: u64) -> String {
