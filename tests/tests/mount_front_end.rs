@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
+use crate::process::{Process, until};
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
     Answer, Caller, Lent, Op, Place, Request, RequestId, Resume, Stretch, Valid,
@@ -19,13 +20,14 @@ use outrider_hal::{BLOCK_BYTES, Instant};
 use outrider_hosted::disk::{Access, open_file};
 use outrider_hosted::fuse::{Buffer, Mount, Options};
 use outrider_hosted::mount::{
-    COUNTERS_XATTR, Core, CoreHandle, DataDevice, Facts, FrontEnd, LOCKS_XATTR, PID_XATTR, Piece,
-    STATFS_XATTR,
+    COUNTERS_XATTR, Core, CoreHandle, DataDevice, Facts, FrontEnd, LOCKS_XATTR, Leave, PID_XATTR,
+    Piece, STATFS_XATTR,
 };
 use outrider_tests::model::host::Host;
 use outrider_tests::model::script::{Cast, Space};
 use outrider_tests::mount_ops::{Ended, Outside, World, memory, root_items};
 use rustix::io::Errno;
+use rustix::process::Signal;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::Write;
@@ -605,6 +607,36 @@ fn a_signal_ends_who_waits_for_a_slot() {
     assert_eq!(child.wait().unwrap().signal(), Some(9));
     rig.cores(|cores| cores.full = false);
     fs::write(rig.path("f"), b"goes on").unwrap();
+}
+
+#[test]
+fn a_transfer_that_waits_for_the_lease_ends_when_it_is_given_up() {
+    let Some(rig) = rig(1, 5) else { return };
+    let (front_end, content) = (&rig.front_ends[0], vec![7; 1 << 20]);
+    fs::write(rig.path("f"), &content).unwrap();
+    let start = |operands: &[&str]| {
+        let before = counters(&rig)["sink.transfers"];
+        let mut dd = Command::new("dd");
+        dd.args(["bs=1M", "count=1"]).args(operands).current_dir(&rig.ats[0]);
+        let dd = Process::start(dd.stdout(Stdio::null()));
+        until("it waits", || (counters(&rig)["sink.transfers"] > before).then_some(()));
+        dd
+    };
+    front_end.allow_transfers(Leave::Until(Instant(0)));
+    for operands in [&["if=f"][..], &["if=/dev/zero", "of=f", "conv=notrunc"]] {
+        let mut dd = start(operands);
+        dd.signal(Signal::KILL);
+        assert_eq!(dd.end().signal(), Some(9));
+        let mut dd = start(operands);
+        front_end.fail_requests(true);
+        assert_eq!(dd.end().code(), Some(1));
+        front_end.fail_requests(false);
+    }
+    let mut patient = start(&["if=f"]);
+    thread::sleep(Duration::from_millis(600));
+    front_end.allow_transfers(Leave::Until(Instant(u64::MAX)));
+    assert!(patient.end().success());
+    assert!(fs::read(rig.path("f")).unwrap() == content);
 }
 
 /// Why nothing is told of a path. Who is interrupted asks again.

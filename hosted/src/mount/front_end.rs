@@ -240,6 +240,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         front_end.spawn("interrupts".to_owned(), |this| {
             while let Some(ended) = this.interrupts.next() {
                 ended.into_iter().chain(this.killed_readers()).for_each(|id| this.give_up(id));
+                this.withdraw_transfers();
             }
         })?;
         front_end.spawn("watch".to_owned(), Self::keep_watch)?;

@@ -11,7 +11,7 @@
 //! * While a job could begin, some thread is on its way to it. Who takes some and leaves some calls
 //!   the next.
 //! * No job begins past the lease, as far as that is known here: those that wait begin when it is
-//!   renewed, or fail when it never will be.
+//!   renewed, or fail when it never will be. Meanwhile they can be withdrawn.
 //!
 //! What this module deliberately doesn't know: who waits for a job.
 
@@ -202,6 +202,15 @@ impl Movers {
         let turn = self.device.behind.as_ref().map_or(Turn::FIRST, |behind| behind.turn());
         let extents = extents(&job.transfer.stretches);
         self.wait_for_thread(Waiting { work: Work::Asked(job), turn, extents });
+    }
+
+    /// Gives the job of a request back, if it has not begun.
+    pub(super) fn withdraw(&self, id: RequestId) -> Option<Job> {
+        let mut jobs = self.jobs();
+        let is_it = |waiting: &Waiting| matches!(&waiting.work, Work::Asked(job) if job.id == id);
+        let at = jobs.waiting.iter().position(is_it)?;
+        let Work::Asked(job) = jobs.waiting.remove(at)?.work else { return None };
+        Some(job)
     }
 
     /// Has read what is likely to be wanted after this read, unless much waits already.

@@ -2,7 +2,7 @@
 //!
 //! What this module deliberately doesn't know: how data are moved.
 
-use super::{Answers, Core, CoreHandle, FrontEnd, Paging, Starved, What, locked};
+use super::{Answers, Core, CoreHandle, FrontEnd, Paging, Signal, Starved, What, locked};
 use crate::fuse::Replies;
 use crate::mount::data::block_start;
 use crate::mount::movers::{Data, Job};
@@ -60,6 +60,29 @@ impl<H: CoreHandle> FrontEnd<H> {
         match self.movers.read(job, is_in_crowd, || replies.is_some_and(Replies::step_aside)) {
             Some((data, result)) => self.moved(id, Some(data), result),
             None => Answers::new(),
+        }
+    }
+
+    /// Without a lease no transfer begins, and the core ends no request that has asked for one. So
+    /// those of requests that were given up fail.
+    pub(super) fn withdraw_transfers(&self) {
+        if self.movers.leave().holds() {
+            return;
+        }
+        let pending = locked(&self.pending);
+        let given_up =
+            pending.iter().filter(|(_, at)| self.is_failing() || at.signal == Signal::Deadly);
+        let given_up: Vec<RequestId> = given_up.map(|(id, _)| *id).collect();
+        drop(pending);
+        for id in given_up {
+            let mut starved = locked(&self.starved);
+            let at = starved.iter().position(|starved| starved.id == id);
+            let was_starved = at.and_then(|at| starved.remove(at)).is_some();
+            drop(starved);
+            let data = self.movers.withdraw(id).map(|job| job.data);
+            if was_starved || data.is_some() {
+                self.deliver(&mut self.moved(id, data, Err(IoError::Device)));
+            }
         }
     }
 
