@@ -163,6 +163,11 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.kill();
+        let _ = self.child.kill();
+        // One that hangs in a mount may end only with that, which is dropped later.
+        let deadline = Instant::now() + PATIENCE / 10;
+        while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 }
