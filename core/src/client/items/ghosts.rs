@@ -32,10 +32,10 @@ const DIRECTORY_BYTES: usize = 10;
 /// What those have in common whose names have the same hash.
 const NAME_BYTES: usize = 18;
 
-/// Traces for each line: 10.7 bits for each, of which six are set. One free name in a hundred seems
-/// to be taken.
-const TRACES_PER_LINE: u32 = 48;
-const PROBES: u32 = 6;
+/// Traces for each line: 5.3 bits for each, of which four are set. When half of them are there, one
+/// free name in a hundred seems to be taken, and is looked for; in the end one in eleven.
+const TRACES_PER_LINE: u32 = 96;
+const PROBES: u32 = 4;
 
 /// The bits that may be set for an entry.
 #[repr(align(64))]
@@ -162,9 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn few_free_names_seem_taken_when_the_filter_is_full() {
-        let traces = 1000 * TRACES_PER_LINE;
-        let mut ghosts = carve(|arena| Ghosts::carve(arena, traces, 2));
+    fn few_free_names_seem_taken() {
+        assert!(seem_taken(500 * TRACES_PER_LINE) < 1_500);
+        assert!(seem_taken(1000 * TRACES_PER_LINE) < 9_500);
+    }
+
+    /// How many of 100,000 do, when a filter of 1000 lines has so many traces.
+    fn seem_taken(traces: u32) -> usize {
+        let mut ghosts = carve(|arena| Ghosts::carve(arena, 1000 * TRACES_PER_LINE, 2));
         let known = Range { first: FIRST, last: LAST };
         for dir in [1, 2] {
             let hole = Range { first: entry(dir, 0), last: entry(dir, 0) };
@@ -176,7 +181,6 @@ mod tests {
         }
         assert!((0..100).all(|hash| !ghosts.deny(&entry(1, hash), &entry(1, hash))));
         let free = u64::from(traces)..u64::from(traces) + 100_000;
-        let taken = free.filter(|hash| !ghosts.deny(&entry(2, *hash), &entry(2, *hash))).count();
-        assert!(taken < 2_000, "{taken} of 100000");
+        free.filter(|hash| !ghosts.deny(&entry(2, *hash), &entry(2, *hash))).count()
     }
 }

@@ -34,7 +34,7 @@ impl Needs {
 /// The size of an item cache.
 ///
 /// In bytes: an item takes 112 (44 for its slot, 68 for an entry of index nodes that may be half
-/// empty), a chunk 68, a range 151, a ghost 1.33, a fill 104.
+/// empty), a chunk 68, a range 151, a ghost 0.67, a fill 104.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Items: the dirty ones, and those that are kept so that the device need not be read.

@@ -686,7 +686,7 @@ fn an_item_takes_the_bytes_stated() {
     assert_eq!(each(|limits| limits.chunks += 100_000), 68);
     assert_eq!(each(|limits| limits.ranges += 100_000), 151);
     let ghosts = measured(|limits| limits.ghosts += 4800) - base;
-    assert!(ghosts.abs_diff(4800 * 4 / 3) <= 64, "{ghosts}");
+    assert!(ghosts.abs_diff(4800 * 2 / 3) <= 64, "{ghosts}");
     assert_eq!(each(|limits| limits.fills += 100_000), 104);
 }
 

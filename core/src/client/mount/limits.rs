@@ -74,7 +74,7 @@ pub enum LimitsError {
 }
 
 impl MountLimits {
-    /// For a hosted mount: some 140 MiB.
+    /// For a hosted mount: some 115 MiB.
     pub const DEFAULT: MountLimits = MountLimits {
         data_blocks: 1 << 14,
         ino_groups: LoanLimits::GROUPS_MAX,
@@ -87,7 +87,7 @@ impl MountLimits {
                 dirty_items: 1 << 15,
                 dirty_chunks: 1 << 15,
                 ranges: 1 << 15,
-                // 16 MiB.
+                // 8 MiB.
                 ghosts: 12 << 20,
                 fills: 32,
                 change: fs::change_needs(),
@@ -95,7 +95,7 @@ impl MountLimits {
             fs::Limits { inodes: 1 << 17, handles: 1 << 16 },
             ReaderLimits {
                 fills: 32,
-                frames: 12_288,
+                frames: 8192,
                 ahead: 1024,
                 window: WindowLimits { items: 1024, bytes: 1 << 16 },
             },
