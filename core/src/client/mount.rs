@@ -65,7 +65,7 @@ use loans::Pauses;
 use looks::Looks;
 use orphans::{Orphans, Scan};
 use outrider_hal::{Instant, StreamId};
-use slots::{Park, Say, Signal, Slots, Stage};
+use slots::{Park, Say, Slots, Stage};
 use syncs::Company;
 use talk::{Numbers, RootQuestion};
 use transactions::Due;
@@ -323,7 +323,7 @@ impl<'m> Mount<'m> {
         let at = if self.suspended && !self.has_ended() {
             self.slots.oldest_unleased()?
         } else {
-            self.slots.oldest(|stage| *stage == Stage::Said)?
+            self.slots.oldest_said()?
         };
         let id = self.slots.id(at);
         let mut say = self.slots.body(at).say.take().expect("there is something to say");
@@ -346,7 +346,7 @@ impl<'m> Mount<'m> {
                     true => op::Valid::default(),
                     false => valid.heard_at(self.locks.recalled()),
                 };
-                Answer::Done { result, lent: self.slots.end(at).request.lent, valid }
+                Answer::Done { result, lent: self.slots.end(at), valid }
             }
         };
         Some((id, answer))
@@ -370,12 +370,7 @@ impl<'m> Mount<'m> {
                 self.slots.body(at).request.caller.groups.tell(gid, member);
                 self.slots.stand(at, Stage::Ready);
             }
-            (_, Resume::Interrupted) => {
-                let body = self.slots.body(at);
-                if body.signal == Signal::None {
-                    body.signal = Signal::Due(now.plus(PATIENCE));
-                }
-            }
+            (_, Resume::Interrupted) => self.slots.signal(at, now.plus(PATIENCE)),
             (
                 Stage::Free
                 | Stage::Ready
@@ -439,7 +434,7 @@ impl<'m> Mount<'m> {
         self.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
         let mut more = More::No;
         for _ in 0..RUNS_PER_STEP {
-            let Some(at) = self.slots.oldest(|stage| *stage == Stage::Ready) else { break };
+            let Some(at) = self.slots.oldest_ready() else { break };
             self.run(now, at);
             more = More::Yes;
         }
@@ -448,7 +443,7 @@ impl<'m> Mount<'m> {
 
     /// Whether an operation could go on.
     fn has_ready(&self) -> bool {
-        self.may_submit() && self.slots.oldest(|stage| *stage == Stage::Ready).is_some()
+        self.may_submit() && self.slots.oldest_ready().is_some()
     }
 
     /// Runs one operation.

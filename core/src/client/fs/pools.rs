@@ -218,6 +218,8 @@ impl Group {
 /// Numbers for new inodes.
 pub struct Inos<'m> {
     groups: &'m mut [Group],
+    /// See [`spare`](Self::spare), which each step of a mount asks.
+    spare: usize,
     clock: u64,
     /// Numbers given out.
     pub used: NamedInos<'m>,
@@ -232,6 +234,7 @@ impl<'m> Inos<'m> {
         let empty = Group { dir: Ino(0), next: 0, end: 0, used: 0 };
         Ok(Inos {
             groups: arena.slice(groups, |_| empty)?,
+            spare: 0,
             clock: 0,
             used: NamedInos::carve(arena)?,
             need: Need::default(),
@@ -246,13 +249,14 @@ impl<'m> Inos<'m> {
             return false;
         };
         *group = Group { dir: Ino(0), next: first.0, end: first.0 + count, used: 0 };
+        self.spare += usize::from(count > 0);
         true
     }
 
     /// How many lock groups of numbers nobody uses yet.
     #[must_use]
     pub fn spare(&self) -> usize {
-        self.groups.iter().filter(|group| !group.is_empty() && group.dir == Ino(0)).count()
+        self.spare
     }
 
     /// How many more lock groups there is room for.
@@ -296,8 +300,9 @@ impl<'m> Inos<'m> {
         let at = self.find(dir, directory).expect("it was peeked at");
         self.clock += 1;
         let group = &mut self.groups[at];
-        let fresh = directory && group.dir == Ino(0);
-        group.dir = if fresh { Ino(group.next) } else { dir };
+        let is_spare = group.dir == Ino(0);
+        self.spare -= usize::from(is_spare);
+        group.dir = if directory && is_spare { Ino(group.next) } else { dir };
         self.used.note(group.next);
         group.next += 1;
         group.used = self.clock;
@@ -305,14 +310,13 @@ impl<'m> Inos<'m> {
 
     /// The directory's own group; else one that is nobody's; else the one used longest ago.
     fn find(&self, dir: Ino, directory: bool) -> Option<usize> {
-        let owned = |group: &Group| group.dir == dir && !directory;
         let rank = |group: &Group| match group.dir {
-            _ if owned(group) => (0, 0),
-            Ino(0) => (1, group.next),
-            Ino(_) => (2, group.used),
+            Ino(0) => (0, group.next),
+            Ino(_) => (1, group.used),
         };
-        let full = self.groups.iter().enumerate().filter(|(_, group)| !group.is_empty());
-        full.min_by_key(|(_, group)| rank(group)).map(|(at, _)| at)
+        let full = || self.groups.iter().enumerate().filter(|(_, group)| !group.is_empty());
+        let own = full().find(|(_, group)| group.dir == dir && !directory);
+        own.or_else(|| full().min_by_key(|(_, group)| rank(group))).map(|(at, _)| at)
     }
 }
 

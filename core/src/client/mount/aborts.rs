@@ -63,7 +63,7 @@ impl Mount<'_> {
             let body = self.slots.body(at);
             self.fs.give_up(&mut cx, &mut body.task);
             match body.deletes {
-                Some(_) => drop(self.slots.end(at)),
+                Some(_) => _ = self.slots.end(at),
                 None => self.say(at, Say::Done(Err(OpError::Io))),
             }
         }

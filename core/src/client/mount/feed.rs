@@ -161,9 +161,9 @@ impl Mount<'_> {
     /// A transaction is recorded: walks go on that have waited for it.
     pub(super) fn resume_walks(&mut self) {
         let recorded = self.journal.recorded();
-        while let Some(at) = self.slots.oldest(
-            |stage| matches!(stage, Stage::Parked(Park::Recorded { edits }) if *edits <= recorded),
-        ) {
+        let is_recorded =
+            |park: &Park| matches!(park, Park::Recorded { edits } if *edits <= recorded);
+        while let Some(at) = self.slots.oldest_parked(is_recorded) {
             self.slots.stand(at, Stage::Parked(self.walk_waits_for(recorded)));
         }
     }
@@ -177,9 +177,9 @@ impl Mount<'_> {
     /// Has the reader look for the next page that is waited for.
     pub(super) fn step_feed(&mut self) {
         let Changes { answered, stable, .. } = self.feed;
-        while let Some(at) = self.slots.oldest(|stage| {
-            matches!(stage, Stage::Parked(Park::Feed { question }) if *question <= answered)
-        }) {
+        let is_answered =
+            |park: &Park| matches!(park, Park::Feed { question } if *question <= answered);
+        while let Some(at) = self.slots.oldest_parked(is_answered) {
             let request = &mut self.slots.body(at).request;
             let (Op::Query(Query::Walk { feed, first, last }), Some(lent)) =
                 (&request.op, &mut request.lent)

@@ -105,8 +105,8 @@ impl Mount<'_> {
     }
 
     fn step_closes(&mut self) {
-        while let Some(at) = self.slots.oldest(|stage| {
-            matches!(stage, Stage::Parked(Park::Closing(closing))
+        while let Some(at) = self.slots.oldest_parked(|park| {
+            matches!(park, Park::Closing(closing)
                 if self.file_locks.has_closed(*closing, self.reaches_leader()))
         }) {
             if self.suspended && !self.has_ended() {

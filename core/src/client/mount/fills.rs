@@ -13,9 +13,8 @@ const READER_BUDGET: u32 = 64;
 impl Mount<'_> {
     /// Has the reader bring what operations wait for, and runs them when it is there.
     pub(super) fn step_fills(&mut self, now: Instant) -> More {
-        while let Some(at) = self
-            .slots
-            .oldest(|stage| matches!(stage, Stage::Parked(Park::Fill { asked: false, .. })))
+        while let Some(at) =
+            self.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))
         {
             let Stage::Parked(Park::Fill { at: key, range, .. }) = self.slots.stage(at) else {
                 break;
@@ -41,16 +40,8 @@ impl Mount<'_> {
             ),
             ReaderEvent::Failed { at: failed, range, error: _ } => {
                 self.counters.reads_failed += 1;
-                let of_key = |stage: &Stage| match stage {
-                    Stage::Parked(Park::Fill { at, asked: true, .. }) => *at == failed,
-                    Stage::Parked(_)
-                    | Stage::Free
-                    | Stage::Ready
-                    | Stage::Said
-                    | Stage::Moving
-                    | Stage::Asking => false,
-                };
-                while let Some(at) = self.slots.oldest(of_key) {
+                let of_key = |park: &Park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed);
+                while let Some(at) = self.slots.oldest_parked(of_key) {
                     self.fail(now, at, OpError::Io);
                 }
                 self.slots.wake(

@@ -14,14 +14,17 @@
 //!
 //! * The oldest that can run runs first, so each gets its turn, and those that wait for one thing
 //!   get it in the order in which they came.
-//! * What tells slots apart is kept beside them, so that looking for one touches few bytes.
+//! * What tells slots apart is kept beside them, so that looking for one touches few bytes. Each
+//!   step asks for many sorts: where the [`Census`] has none, no slot is looked at.
 //!
 //! What this module deliberately doesn't know: what an operation does.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::Task;
 use crate::client::items::{Key, Range};
-use crate::client::op::{self, Caller, Op, OpError, Reply, Request, Stretch, Transfer, Valid};
+use crate::client::op::{
+    self, Caller, Lent, Op, OpError, Reply, Request, Stretch, Transfer, Valid,
+};
 use crate::file_locks::client::Closing;
 use crate::format::Ino;
 use crate::format::item::Time;
@@ -91,7 +94,7 @@ pub(super) enum Say {
 
 /// Whether somebody still waits for the answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Signal {
+enum Signal {
     /// Nobody has said otherwise.
     None,
     /// A signal has come: it goes on until this time.
@@ -108,12 +111,32 @@ struct State {
     id: op::RequestId,
 }
 
+/// How many slots there are of the sorts that each step asks for.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Census {
+    ready: usize,
+    parked: usize,
+    said: usize,
+    signalled: usize,
+}
+
+impl Census {
+    fn of(&mut self, stage: &Stage) -> Option<&mut usize> {
+        match stage {
+            Stage::Ready => Some(&mut self.ready),
+            Stage::Parked(_) => Some(&mut self.parked),
+            Stage::Said => Some(&mut self.said),
+            Stage::Free | Stage::Moving | Stage::Asking => None,
+        }
+    }
+}
+
 /// An operation.
 pub(super) struct Body<'m> {
     pub(super) request: Request<&'m mut [u8]>,
     pub(super) task: Task,
     pub(super) say: Option<Say>,
-    pub(super) signal: Signal,
+    signal: Signal,
     /// What it says rests on no lease: it was ended for a signal, or tells what is under no lock.
     pub(super) unleased: bool,
     /// What may be believed of what it says.
@@ -155,6 +178,7 @@ pub(super) struct Slots<'m> {
     ages: u64,
     /// Slots that are not free.
     used: usize,
+    census: Census,
     /// Those for requests are free from this one on. The first that is free is taken, so it is
     /// small.
     reach: usize,
@@ -174,6 +198,7 @@ impl<'m> Slots<'m> {
             requests: requests as usize,
             ages: 0,
             used: 0,
+            census: Census::default(),
             reach: 0,
         })
     }
@@ -230,23 +255,36 @@ impl<'m> Slots<'m> {
     fn enter(&mut self, at: usize, id: op::RequestId) {
         self.ages += 1;
         self.used += 1;
-        self.states[at] = State { stage: Stage::Ready, age: self.ages, id };
+        (self.states[at].age, self.states[at].id) = (self.ages, id);
         self.bodies[at] = Body::idle();
+        self.stand(at, Stage::Ready);
     }
 
-    /// Frees a slot; what it held is given back.
-    pub(super) fn end(&mut self, at: usize) -> Body<'m> {
+    /// Frees a slot; what it was lent is given back.
+    pub(super) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
         self.used -= 1;
-        self.states[at].stage = Stage::Free;
+        self.census.signalled -= usize::from(self.bodies[at].signal != Signal::None);
+        self.stand(at, Stage::Free);
+        debug_assert!(self.used > 0 || self.census == Census::default());
         let last = self.states[..self.reach].iter().rposition(|at| at.stage != Stage::Free);
         self.reach = last.map_or(0, |last| last + 1);
-        core::mem::replace(&mut self.bodies[at], Body::idle())
+        let body = &mut self.bodies[at];
+        (body.signal, body.deletes) = (Signal::None, None);
+        body.request.lent.take()
+    }
+
+    /// A signal has come for it: it is to end by then, unless one has come before.
+    pub(super) fn signal(&mut self, at: usize, due: Instant) {
+        if self.bodies[at].signal == Signal::None {
+            self.bodies[at].signal = Signal::Due(due);
+            self.census.signalled += 1;
+        }
     }
 
     /// The first operation that waits for a lock and of which this is true.
     pub(super) fn waits_for_lock(&self, is_meant: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
-        let waits = |at: &usize| self.states[*at].stage == Stage::Parked(Park::Lock);
-        self.places().find(|at| waits(at) && is_meant(&self.bodies[*at]))
+        let mut waiting = self.parked().filter(|(_, _, park)| **park == Park::Lock);
+        waiting.find(|(at, _, _)| is_meant(&self.bodies[*at])).map(|(at, _, _)| at)
     }
 
     pub(super) fn body(&mut self, at: usize) -> &mut Body<'m> {
@@ -258,6 +296,8 @@ impl<'m> Slots<'m> {
     }
 
     pub(super) fn stand(&mut self, at: usize, stage: Stage) {
+        self.census.of(&self.states[at].stage).into_iter().for_each(|count| *count -= 1);
+        self.census.of(&stage).into_iter().for_each(|count| *count += 1);
         self.states[at].stage = stage;
     }
 
@@ -276,6 +316,15 @@ impl<'m> Slots<'m> {
         states.filter(|(_, at)| !matches!(at.stage, Stage::Free))
     }
 
+    /// Those that are parked, with their ages.
+    fn parked(&self) -> impl Iterator<Item = (usize, u64, &Park)> {
+        let parked = self.at_work().filter_map(|(at, state)| match &state.stage {
+            Stage::Parked(park) => Some((at, state.age, park)),
+            Stage::Free | Stage::Ready | Stage::Said | Stage::Moving | Stage::Asking => None,
+        });
+        parked.take(self.census.parked)
+    }
+
     /// The slot of a request at work.
     pub(super) fn find(&self, id: op::RequestId) -> Option<usize> {
         let mut requests = self.at_work().filter(|(at, _)| *at < self.requests);
@@ -286,6 +335,22 @@ impl<'m> Slots<'m> {
     pub(super) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
         let of_sort = self.at_work().filter(|(_, at)| sort(&at.stage));
         of_sort.min_by_key(|(_, at)| at.age).map(|(at, _)| at)
+    }
+
+    /// The oldest that can run.
+    pub(super) fn oldest_ready(&self) -> Option<usize> {
+        (self.census.ready > 0).then(|| self.oldest(|stage| matches!(stage, Stage::Ready)))?
+    }
+
+    /// The oldest that has something to say.
+    pub(super) fn oldest_said(&self) -> Option<usize> {
+        (self.census.said > 0).then(|| self.oldest(|stage| matches!(stage, Stage::Said)))?
+    }
+
+    /// The oldest that waits for something of this sort.
+    pub(super) fn oldest_parked(&self, sort: impl Fn(&Park) -> bool) -> Option<usize> {
+        let of_sort = self.parked().filter(|(_, _, park)| sort(park));
+        of_sort.min_by_key(|(_, age, _)| *age).map(|(at, _, _)| at)
     }
 
     /// The oldest that has something to say for which no lease is needed.
@@ -303,6 +368,9 @@ impl<'m> Slots<'m> {
         now: Instant,
         ends: impl Fn(&Body<'_>) -> bool,
     ) -> Option<usize> {
+        if self.census.signalled == 0 {
+            return None;
+        }
         for at in 0..self.reach {
             let body = &mut self.bodies[at];
             match body.signal {
@@ -324,7 +392,9 @@ impl<'m> Slots<'m> {
 
     /// When the next of those that a signal has met is to end.
     pub(super) fn next_signal(&self) -> Option<Instant> {
-        let due = self.at_work().filter_map(|(at, _)| match self.bodies[at].signal {
+        let signals = self.at_work().map(|(at, _)| self.bodies[at].signal);
+        let signals = signals.filter(|signal| *signal != Signal::None).take(self.census.signalled);
+        let due = signals.filter_map(|signal| match signal {
             Signal::None | Signal::Over => None,
             Signal::Due(due) => Some(due),
         });
@@ -333,47 +403,37 @@ impl<'m> Slots<'m> {
 
     /// The oldest that waits for bytes to be set to zero, which has not begun.
     pub(super) fn next_to_zero(&self) -> Option<usize> {
-        let waiting = self.at_work().filter(|(at, state)| {
-            state.stage == Stage::Parked(Park::Zeroing) && self.bodies[*at].zero.is_some()
-        });
-        waiting.min_by_key(|(_, at)| at.age).map(|(at, _)| at)
+        let waiting = self
+            .parked()
+            .filter(|(at, _, park)| **park == Park::Zeroing && self.bodies[*at].zero.is_some());
+        waiting.min_by_key(|(_, age, _)| *age).map(|(at, _, _)| at)
     }
 
     /// Lets those run that wait for something of this sort.
     pub(super) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
+        if self.census.parked == 0 {
+            return;
+        }
         for at in self.places() {
-            let state = &mut self.states[at];
-            if let Stage::Parked(park) = &state.stage
-                && sort(park)
-            {
-                state.stage = Stage::Ready;
+            if matches!(&self.states[at].stage, Stage::Parked(park) if sort(park)) {
+                self.stand(at, Stage::Ready);
             }
         }
     }
 
     /// Whether any waits for something of this sort.
     pub(super) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
-        self.at_work().any(|(_, at)| matches!(&at.stage, Stage::Parked(park) if sort(park)))
+        self.parked().any(|(_, _, park)| sort(park))
     }
 
     /// How many do.
     pub(super) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
-        self.at_work()
-            .filter(|(_, at)| matches!(&at.stage, Stage::Parked(park) if sort(park)))
-            .count()
+        self.parked().filter(|(_, _, park)| sort(park)).count()
     }
 
     /// The first time that one waits for.
     pub(super) fn next_time(&self) -> Option<Instant> {
-        let times = self.at_work().filter_map(|(_, at)| match at.stage {
-            Stage::Parked(Park::Until(at)) => Some(at),
-            Stage::Parked(_)
-            | Stage::Free
-            | Stage::Ready
-            | Stage::Said
-            | Stage::Moving
-            | Stage::Asking => None,
-        });
-        times.min()
+        let time = |park: &Park| if let Park::Until(at) = park { Some(*at) } else { None };
+        self.parked().filter_map(|(_, _, park)| time(park)).min()
     }
 }

@@ -42,8 +42,10 @@ impl Mount<'_> {
 
     /// Tells those who wait to hear whether there is space.
     pub(super) fn step_space(&mut self, now: Instant) {
-        while let Some(at) = self.slots.oldest(|stage| self.judge(now, stage).is_some()) {
-            let is_free = self.judge(now, &self.slots.stage(at)) == Some(true);
+        while let Some(at) = self.slots.oldest_parked(|park| self.judge(now, park).is_some())
+            && let Stage::Parked(park) = self.slots.stage(at)
+        {
+            let is_free = self.judge(now, &park) == Some(true);
             self.slots.body(at).task.tell_space(is_free);
             self.slots.stand(at, Stage::Ready);
         }
@@ -53,8 +55,8 @@ impl Mount<'_> {
     }
 
     /// What can be said to an operation that waits to hear whether there is space.
-    fn judge(&self, now: Instant, stage: &Stage) -> Option<bool> {
-        let Stage::Parked(Park::Space { blocks, until }) = stage else { return None };
+    fn judge(&self, now: Instant, park: &Park) -> Option<bool> {
+        let Park::Space { blocks, until } = park else { return None };
         self.has_space(now, *blocks, *until)
     }
 

@@ -17,7 +17,7 @@
 //! What this module deliberately doesn't know: connections.
 
 use super::orphans::ASKED_MAX;
-use super::slots::{Park, Stage};
+use super::slots::Park;
 use super::{Life, Mount, Violation, file_locks};
 use crate::client::op;
 use crate::client::transaction::Durable;
@@ -435,8 +435,7 @@ impl<'m> Mount<'m> {
         if !self.statfs.are_good(now, self.config.timing.statfs_age, self.way.session.is_up()) {
             return;
         }
-        let waits = |stage: &Stage| *stage == Stage::Parked(Park::Statfs);
-        while let Some(at) = self.slots.oldest(waits) {
+        while let Some(at) = self.slots.oldest_parked(|park| *park == Park::Statfs) {
             self.slots.body(at).unleased = true;
             self.finish(at, Ok(op::Reply::Statfs(self.statfs.volume)));
         }
