@@ -42,8 +42,9 @@ impl Buffer {
     /// A copy of these bytes.
     #[must_use]
     pub fn copy(bytes: &[u8]) -> Buffer {
-        let mut buffer = Buffer::new(bytes.len());
-        buffer.copy_from_slice(bytes);
+        let mut buffer = Buffer::around(Vec::with_capacity(bytes.len() + ALIGN), bytes.len(), None);
+        buffer.bytes.resize(buffer.start, 0);
+        buffer.bytes.extend_from_slice(bytes);
         buffer
     }
 

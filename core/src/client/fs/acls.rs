@@ -29,6 +29,12 @@ impl From<NoAcl> for Stop {
 }
 
 impl Run<'_, '_, '_, '_> {
+    /// Whether an inode may have a list. Most never had an attribute, and even no list takes long
+    /// to hand over.
+    pub(super) fn may_have_acl(&self, inode: &Inode) -> bool {
+        self.fs.acls && inode.next_xattr_id != 0
+    }
+
     /// An inode's list, and where it is kept.
     fn acl(
         &mut self,
@@ -36,8 +42,7 @@ impl Run<'_, '_, '_, '_> {
         inode: &Inode,
         kind: AclKind,
     ) -> Result<Option<(Stored, Acl)>, Stop> {
-        // Most inodes never had an attribute.
-        if !self.fs.acls || inode.next_xattr_id == 0 {
+        if !self.may_have_acl(inode) {
             return Ok(None);
         }
         let Some(stored) = self.find_xattr(ino, kind.name())? else { return Ok(None) };
@@ -109,7 +114,7 @@ impl Run<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         new: &mut Inode,
-        mut inherited: Acl,
+        inherited: &mut Acl,
     ) -> Result<(), Stop> {
         if new.kind == FileKind::Directory {
             self.edit_xattr(ino, new, AclKind::Default.name(), None, Some(inherited.bytes()))?;

@@ -129,8 +129,8 @@ impl<'m> Changes<'m> {
         self.add(kind, key, value.as_bytes());
     }
 
-    fn edits(&self) -> Vec<Edit<'_>, EDITS_MAX> {
-        let edits = self.entries.iter().map(|entry| {
+    fn edits(&self) -> impl Iterator<Item = Edit<'_>> {
+        self.entries.iter().map(|entry| {
             let key = key_bytes(&entry.key);
             let value = &self.bytes[entry.at as usize..(entry.at + entry.len) as usize];
             match entry.kind {
@@ -140,8 +140,7 @@ impl<'m> Changes<'m> {
                 Kind::CreateBlind => Edit::CreateBlind { key, value },
                 Kind::DeleteBlind => Edit::DeleteBlind { key },
             }
-        });
-        edits.collect()
+        })
     }
 }
 
@@ -180,7 +179,9 @@ impl Run<'_, '_, '_, '_> {
 
     /// Applies what was gathered, all of it; or waits, and nothing has changed.
     pub(super) fn apply(&mut self) -> Result<(), Stop> {
-        let edits = self.fs.changes.edits();
+        // Filled where it stands: to move it would copy the room for the largest change.
+        let mut edits = Vec::<_, EDITS_MAX>::new();
+        edits.extend(self.fs.changes.edits());
         let plan = loop {
             match self.cx.items.plan(&edits) {
                 Ok(plan) => break plan,

@@ -10,6 +10,7 @@
 //! What this module deliberately doesn't know: who else uses the inode. That is asked before.
 
 use super::locking::{Wanted, want};
+use super::read::value_room;
 use super::{Run, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
@@ -69,7 +70,7 @@ impl Run<'_, '_, '_, '_> {
         let mut first = Key::xattr(ino, 0, 0, 0);
         let mut count = 0;
         while count < BATCH
-            && let Some(item) = self.next(first, last)?
+            && let Some(item) = self.next(first, last, &mut value_room())?
         {
             let key = item.key.key();
             self.fs.changes.delete(key);

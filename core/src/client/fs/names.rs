@@ -12,7 +12,7 @@
 //! What this module deliberately doesn't know: what a kernel remembers.
 
 use super::access::{READ, SEARCH, STICKY, WRITE, may_add, may_alter};
-use super::read::{Found, attr};
+use super::read::{Found, attr, value_room};
 use super::{ROOT, Run, Stop, Wait};
 use crate::client::op::{
     Attr, EntryWriter, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess, OpenHow, Reply,
@@ -245,7 +245,10 @@ impl Run<'_, '_, '_, '_> {
         if is_directory && parent.nlink >= LINKS_MAX {
             return Err(OpError::TooManyLinks.into());
         }
-        let acl = self.inherited_acl(dir, &parent, kind)?;
+        let mut acl = None;
+        if self.may_have_acl(&parent) {
+            acl = self.inherited_acl(dir, &parent, kind)?;
+        }
         let masked = acl.as_ref().map_or(making.masked, |acl| acl.allow(making.asked));
         let (permissions, gid) = self.inherit(&parent, kind, making.asked, masked)?;
         let mut inode = Inode {
@@ -270,7 +273,7 @@ impl Run<'_, '_, '_, '_> {
             self.fs.table.reserve_handle(ino)?;
         }
         self.fs.changes.clear();
-        if let Some(acl) = acl {
+        if let Some(acl) = &mut acl {
             self.create_acls(ino, &mut inode, acl)?;
         }
         let inode = self.create_inode(ino, inode);
@@ -475,8 +478,9 @@ impl Run<'_, '_, '_, '_> {
         }
         let mut at = 0;
         for part in 0..symlink_parts(inode.size) {
-            let (buf, len) = self.get(Key::symlink(ino, part))?.ok_or(OpError::Io)?;
-            let bytes = parse_symlink_part(&buf[..len], part, inode.size)?;
+            let mut value = value_room();
+            let value = self.get(Key::symlink(ino, part), &mut value)?.ok_or(OpError::Io)?;
+            let bytes = parse_symlink_part(value, part, inode.size)?;
             let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
             let room = lent.buf.get_mut(at..at + bytes.len()).ok_or(OpError::Range)?;
             room.copy_from_slice(bytes);
@@ -599,9 +603,9 @@ impl Run<'_, '_, '_, '_> {
             let entry = ListEntry { ino: named, kind, next, name, attr };
             return Ok(writer.push(&entry).then_some(next));
         }
-        let end = self.fs.table.list_end(handle);
-        let Some(item) = self.entry_at(dir, pos, end)? else { return Ok(None) };
-        let entry = Dirent::parse(item.value())?;
+        let (end, mut room) = (self.fs.table.list_end(handle), value_room());
+        let Some(item) = self.entry_at(dir, pos, end, &mut room)? else { return Ok(None) };
+        let entry = Dirent::parse(item.value)?;
         if !entry.agrees(&item.key) {
             return Err(OpError::Io.into());
         }

@@ -6,6 +6,7 @@
 //!
 //! What this module deliberately doesn't know: which inodes changed, which no lock is needed for.
 
+use super::read::value_room;
 use super::{ROOT, Run, Stop};
 use crate::client::op::query::{Link, PathWriter, Query, StatRecord};
 use crate::client::op::{OpError, Reply};
@@ -57,7 +58,9 @@ impl Run<'_, '_, '_, '_> {
             self.lock_inodes(&[(below, Mode::Read)])?;
             let first = if used == 0 { from } else { Link::FIRST };
             let first = Key::backref(below, first.dir, first.pos);
-            let item = self.next(first, Key::backref(below, Ino(u64::MAX), u64::MAX))?;
+            let mut value = value_room();
+            let item =
+                self.next(first, Key::backref(below, Ino(u64::MAX), u64::MAX), &mut value)?;
             let Some(item) = item else {
                 // What is named by nothing is not found; a directory that held something was
                 // removed since.
@@ -66,7 +69,7 @@ impl Run<'_, '_, '_, '_> {
             let ItemKey::Backref { ino: _, dir, pos } = item.key else {
                 return Err(OpError::Io.into());
             };
-            let name = Dirent::parse(item.value())?.name;
+            let name = Dirent::parse(item.value)?.name;
             let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
             let mut writer = PathWriter::new(lent.buf);
             if used == 0 && !writer.link(Link { dir, pos }) {

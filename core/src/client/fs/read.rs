@@ -35,17 +35,15 @@ impl From<&Dirent<'_>> for Found {
     }
 }
 
-/// An item's key and value, copied.
-pub(super) struct Copied {
-    pub(super) key: ItemKey,
-    buf: ValueBuf,
-    len: usize,
+/// Where a value is copied to. It is the caller's: most values fill little of it.
+pub(super) fn value_room() -> ValueBuf {
+    [0; VALUE_BYTES_MAX]
 }
 
-impl Copied {
-    pub(super) fn value(&self) -> &[u8] {
-        &self.buf[..self.len]
-    }
+/// An item's key and value, copied.
+pub(super) struct Copied<'b> {
+    pub(super) key: ItemKey,
+    pub(super) value: &'b [u8],
 }
 
 /// What an inode's attributes are.
@@ -71,8 +69,11 @@ pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
 
 impl Run<'_, '_, '_, '_> {
     /// The value of an item, if there is one.
-    pub(super) fn get(&mut self, key: Key) -> Result<Option<(ValueBuf, usize)>, Stop> {
-        let mut buf = [0; VALUE_BYTES_MAX];
+    pub(super) fn get<'b>(
+        &mut self,
+        key: Key,
+        room: &'b mut ValueBuf,
+    ) -> Result<Option<&'b [u8]>, Stop> {
         let key = key_bytes(&key);
         let value = loop {
             match self.cx.items.lookup(&key) {
@@ -81,17 +82,19 @@ impl Run<'_, '_, '_, '_> {
             }
         };
         match value {
-            Some(value) if value.len() > VALUE_BYTES_MAX => Err(OpError::Io.into()),
-            Some(value) => {
-                let len = value.copy_to(&mut buf).len();
-                Ok(Some((buf, len)))
-            }
+            Some(value) if value.len() > room.len() => Err(OpError::Io.into()),
+            Some(value) => Ok(Some(value.copy_to(room))),
             None => Ok(None),
         }
     }
 
     /// The first item from one key to another.
-    pub(super) fn next(&mut self, first: Key, last: Key) -> Result<Option<Copied>, Stop> {
+    pub(super) fn next<'b>(
+        &mut self,
+        first: Key,
+        last: Key,
+        room: &'b mut ValueBuf,
+    ) -> Result<Option<Copied<'b>>, Stop> {
         let (first, last) = (key_bytes(&first), key_bytes(&last));
         let item = loop {
             match self.cx.items.next(&first, &last) {
@@ -100,16 +103,15 @@ impl Run<'_, '_, '_, '_> {
             }
         };
         let Some(item) = item else { return Ok(None) };
-        let mut buf = [0; VALUE_BYTES_MAX];
-        let len = item.value.copy_to(&mut buf).len();
+        let value = item.value.copy_to(room);
         let key = KeyBytes::read_from_bytes(&item.key).map_err(|_| OpError::Io)?;
-        Ok(Some(Copied { key: ItemKey::parse(&key.into())?, buf, len }))
+        Ok(Some(Copied { key: ItemKey::parse(&key.into())?, value }))
     }
 
     /// The inode, if there is one.
     pub(super) fn find_inode(&mut self, ino: Ino) -> Result<Option<Inode>, Stop> {
-        match self.get(Key::inode(ino))? {
-            Some((buf, len)) => Ok(Some(Inode::parse(&buf[..len])?)),
+        match self.get(Key::inode(ino), &mut value_room())? {
+            Some(value) => Ok(Some(Inode::parse(value)?)),
             None => Ok(None),
         }
     }
@@ -150,8 +152,8 @@ impl Run<'_, '_, '_, '_> {
         let hash = name_hash(&self.fs.secret, name.bytes());
         let mut first = Key::dirent(dir, hash, 0);
         let last = Key::dirent(dir, hash, u64::MAX);
-        while let Some(item) = self.next(first, last)? {
-            let entry = Dirent::parse(item.value())?;
+        while let Some(item) = self.next(first, last, &mut value_room())? {
+            let entry = Dirent::parse(item.value)?;
             if !entry.agrees(&item.key) {
                 return Err(OpError::Io.into());
             }
@@ -164,16 +166,17 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// The entry at this position, or the next one before `end`.
-    pub(super) fn entry_at(
+    pub(super) fn entry_at<'b>(
         &mut self,
         dir: Ino,
         pos: u64,
         end: u64,
-    ) -> Result<Option<Copied>, Stop> {
+        room: &'b mut ValueBuf,
+    ) -> Result<Option<Copied<'b>>, Stop> {
         if pos >= end {
             return Ok(None);
         }
-        self.next(Key::readdir(dir, pos), Key::readdir(dir, end - 1))
+        self.next(Key::readdir(dir, pos), Key::readdir(dir, end - 1), room)
     }
 
     /// The directory that a directory is in; none if it has been removed. The root is in itself.
@@ -183,7 +186,8 @@ impl Run<'_, '_, '_, '_> {
         }
         let (first, last) =
             (Key::backref(dir, Ino(0), 0), Key::backref(dir, Ino(u64::MAX), u64::MAX));
-        let Some(item) = self.next(first, last)? else { return Ok(None) };
+        let mut room = value_room();
+        let Some(item) = self.next(first, last, &mut room)? else { return Ok(None) };
         match item.key {
             ItemKey::Backref { ino: _, dir, pos: _ } => Ok(Some(dir)),
             ItemKey::MetaSeq { .. }
@@ -200,10 +204,12 @@ impl Run<'_, '_, '_, '_> {
 
     /// The extent that holds this block, or the next one.
     pub(super) fn extent(&mut self, ino: Ino, from: FileBlock) -> Result<Option<FileExtent>, Stop> {
-        let item = self.next(Key::extent(ino, from), Key::extent(ino, FileBlock::MAX))?;
+        let mut room = value_room();
+        let item =
+            self.next(Key::extent(ino, from), Key::extent(ino, FileBlock::MAX), &mut room)?;
         let Some(item) = item else { return Ok(None) };
         match item.key {
-            ItemKey::Extent { ino: _, last } => Ok(Some(FileExtent::parse(last, item.value())?)),
+            ItemKey::Extent { ino: _, last } => Ok(Some(FileExtent::parse(last, item.value)?)),
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)

@@ -8,6 +8,7 @@
 //! [module](super::acls) of their own.
 
 use super::access::{READ, STICKY, WRITE, may_add, may_alter};
+use super::read::value_room;
 use super::{Run, Stop};
 use crate::client::acl::AclKind;
 use crate::client::op::{OpError, Reply, VALUE_BYTES_MAX, XattrMode};
@@ -89,16 +90,16 @@ impl Run<'_, '_, '_, '_> {
         let hash = name_hash(&self.fs.secret, name.bytes());
         let (mut first, last) =
             (Key::xattr(ino, hash, 0, 0), Key::xattr(ino, hash, u64::MAX, u8::MAX));
-        while let Some(item) = self.next(first, last)? {
+        while let Some(item) = self.next(first, last, &mut value_room())? {
             let ItemKey::Xattr { ino: _, hash: _, id, part: 0 } = item.key else {
                 return Err(OpError::Io.into());
             };
-            let head = XattrHead::parse(item.value())?;
+            let head = XattrHead::parse(item.value)?;
             if head.name == name {
                 let parts = head.parts();
                 let mut buf = [0; PART_BYTES];
-                buf[..item.value().len()].copy_from_slice(item.value());
-                return Ok(Some(Stored { id, parts, head: (buf, item.value().len()) }));
+                buf[..item.value.len()].copy_from_slice(item.value);
+                return Ok(Some(Stored { id, parts, head: (buf, item.value.len()) }));
             }
             first = Key::xattr(ino, hash, id.checked_add(1).ok_or(OpError::Io)?, 0);
         }
@@ -131,9 +132,9 @@ impl Run<'_, '_, '_, '_> {
         let mut at = head.start.len();
         let hash = name_hash(&self.fs.secret, name.bytes());
         for part in 1..stored.parts {
-            let value = self.get(Key::xattr(ino, hash, stored.id, part))?;
-            let (buf, len) = value.ok_or(OpError::Io)?;
-            let bytes = head.parse_part(part, &buf[..len])?;
+            let mut value = value_room();
+            let value = self.get(Key::xattr(ino, hash, stored.id, part), &mut value)?;
+            let bytes = head.parse_part(part, value.ok_or(OpError::Io)?)?;
             room[at..at + bytes.len()].copy_from_slice(bytes);
             at += bytes.len();
         }
@@ -247,11 +248,12 @@ impl Run<'_, '_, '_, '_> {
         let last = Key::xattr(ino, u64::MAX, u64::MAX, u8::MAX);
         loop {
             let first = self.task.cursor.unwrap_or(Key::xattr(ino, 0, 0, 0));
-            let Some(item) = self.next(first, last)? else { break };
+            let mut value = value_room();
+            let Some(item) = self.next(first, last, &mut value)? else { break };
             let ItemKey::Xattr { ino: _, hash, id, part: 0 } = item.key else {
                 return Err(OpError::Io.into());
             };
-            let head = XattrHead::parse(item.value())?;
+            let head = XattrHead::parse(item.value)?;
             if self.is_root() || !head.name.bytes().starts_with(TRUSTED) {
                 self.list_name(head.name)?;
             }

@@ -32,8 +32,14 @@ impl Patch {
     /// None of a hole.
     pub(super) fn new(stretch: &Stretch, data: &[u8]) -> Option<Patch> {
         let start = (stretch.at % BLOCK_BYTES as u64) as usize;
-        let mut blocks = Buffer::new(stretch.blocks() as usize * BLOCK_BYTES);
-        blocks[start..][..data.len()].copy_from_slice(data);
+        let len = stretch.blocks() as usize * BLOCK_BYTES;
+        let blocks = if data.len() == len {
+            Buffer::copy(data)
+        } else {
+            let mut blocks = Buffer::new(len);
+            blocks[start..][..data.len()].copy_from_slice(data);
+            blocks
+        };
         let (first, known) = match stretch.place {
             Place::Fresh(first) => (first, 0..blocks.len()),
             Place::Blocks(first) => (first, start..start + data.len()),
