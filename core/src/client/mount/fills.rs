@@ -40,8 +40,9 @@ impl Mount<'_> {
             ),
             ReaderEvent::Failed { at: failed, range, error: _ } => {
                 self.counters.reads_failed += 1;
-                let of_key = |park: &Park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed);
-                while let Some(at) = self.slots.oldest_parked(of_key) {
+                while let Some(at) = self.slots.oldest_parked(
+                    |park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed),
+                ) {
                     self.fail(now, at, OpError::Io);
                 }
                 self.slots.wake(
