@@ -99,7 +99,7 @@ pub use buffer::Buffer;
 pub use caller::{Ids, Reach, is_dying, is_ending, is_member, is_truncating, reach};
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
-pub use hearing::{have_cut, have_heard, have_run, is_cutting, is_stuck};
+pub use hearing::{have_cut, have_heard, have_run, held_up_cutters, is_stuck};
 pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 pub use size::Descriptor;

@@ -10,8 +10,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// How long a thread runs at most, of its own time, from when an answer has woken it until it has
-/// entered that into the kernel's memory: some 2 us.
-const HEARING_NANOS: u64 = 50_000;
+/// entered that into the kernel's memory. It takes some 2 us; but interrupts count as its time, and
+/// an emulated processor is up to a hundred times slower.
+const HEARING_NANOS: u64 = 1_000_000;
 /// How often, and for how long each time, one is waited for that gets no time to run.
 const HEARINGS: u32 = 10_000;
 const HEARING_PAUSE: Duration = Duration::from_micros(100);
@@ -19,6 +20,8 @@ const HEARING_PAUSE: Duration = Duration::from_micros(100);
 /// Whether a thread has taken in the answers that it was given before it was asked about first.
 enum Hearing {
     Over,
+    /// It waits where no signal wakes it, and nobody has looked for what.
+    Stuck,
     /// It has run for so many nanoseconds when it was asked about first.
     UnderWay(u64),
     /// It can't be seen.
@@ -77,9 +80,11 @@ fn has_cut(stack: &str) -> bool {
 fn hearing(pid: u32, sight: Option<Sight>, ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
     let Some(state) = state(pid) else { return ended() };
-    let is_held_up = state == b'D' && sight.is_some_and(|sight| !waits_elsewhere(pid, sight));
-    if state != b'R' && !is_held_up {
-        return Hearing::Over;
+    match (state, sight) {
+        (b'R', _) => {}
+        (b'D', None) => return Hearing::Stuck,
+        (b'D', Some(sight)) if !waits_elsewhere(pid, sight) => {}
+        _ => return Hearing::Over,
     }
     let Some(ran) = time_run(pid) else { return ended() };
     let ran_before = ran_before.unwrap_or(ran);
@@ -92,12 +97,12 @@ fn hearing(pid: u32, sight: Option<Sight>, ran_before: Option<u64>) -> Hearing {
 pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
     // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
     // nothing but pages, which no signal disturbs.
-    await_threads(pids, Some(has_entered))
+    await_threads(pids, Some(has_entered), drop)
 }
 
 /// The same, and until they have dropped the pages that don't fit what they have heard.
 pub fn have_cut(pids: impl IntoIterator<Item = u32>) {
-    await_threads(pids, Some(has_cut));
+    await_threads(pids, Some(has_cut), drop);
 }
 
 /// Whether the thread waits where no signal wakes it.
@@ -106,23 +111,35 @@ pub fn is_stuck(pid: u32) -> bool {
     state(pid) == Some(b'D')
 }
 
-/// Whether it may do so for such a page.
+/// Waits until threads have run, and gives those that may have come to wait for such a page. One
+/// that has got it a moment later has still to clear it.
 #[must_use]
-pub fn is_cutting(pid: u32) -> bool {
-    is_stuck(pid) && !waits_elsewhere(pid, has_cut)
+pub fn held_up_cutters(pids: impl IntoIterator<Item = u32>) -> Vec<u32> {
+    let mut stuck = Vec::new();
+    await_threads(pids, None, |pid| stuck.push(pid));
+    stuck.retain(|pid| !waits_elsewhere(*pid, has_cut));
+    stuck
 }
 
 /// Waits until threads have slept, or run for a while, as far as that can be seen.
 pub fn have_run(pids: impl IntoIterator<Item = u32>) {
-    await_threads(pids, None);
+    await_threads(pids, None, drop);
 }
 
-fn await_threads(pids: impl IntoIterator<Item = u32>, sight: Option<Sight>) -> bool {
+fn await_threads(
+    pids: impl IntoIterator<Item = u32>,
+    sight: Option<Sight>,
+    mut stuck: impl FnMut(u32),
+) -> bool {
     let mut waited: Vec<(u32, Option<u64>)> = pids.into_iter().map(|pid| (pid, None)).collect();
     for _ in 0..HEARINGS {
         let mut hidden = false;
         waited.retain_mut(|(pid, ran_before)| match hearing(*pid, sight, *ran_before) {
             Hearing::Over => false,
+            Hearing::Stuck => {
+                stuck(*pid);
+                false
+            }
             Hearing::UnderWay(ran) => {
                 *ran_before = Some(ran);
                 true

@@ -16,6 +16,7 @@
 //! * A thread that enters another size than the kernel had is a *cutter*: it then clears the page
 //!   behind that size, however long it must wait for that page. The size grows only when cutters
 //!   have heard. Reads of pages don't wait for one who may be waiting for them.
+//! * Nobody counts as having heard an answer that has passed and isn't written yet.
 //! * No size is set while one is being raised, which could come later.
 //! * Raising has the kernel throw away all attributes that are on their way. So nothing is raised
 //!   while it may not know the file's rights: those come first.
@@ -68,6 +69,8 @@ pub(super) struct Mention {
 #[derive(Debug)]
 pub(super) struct Answer<T> {
     pub(super) pid: u32,
+    /// See [`Valid::order`](outrider_core::client::op::Valid::order).
+    pub(super) order: u64,
     pub(super) mentions: Vec<Mention>,
     pub(super) body: T,
 }
@@ -236,25 +239,42 @@ pub(super) struct Sizes<T> {
     /// Each inode has one place here, which it shares with others.
     recent: Vec<Option<(Ino, Known)>>,
     held: Vec<Answer<T>>,
+    /// Answers that have passed and may change the size of an open file, by their order.
+    unwritten: Vec<(u64, Ino)>,
 }
 
 impl<T> Sizes<T> {
     pub(super) fn new() -> Sizes<T> {
-        Sizes { files: BTreeMap::new(), recent: vec![None; RECENT], held: Vec::new() }
+        Sizes {
+            files: BTreeMap::new(),
+            recent: vec![None; RECENT],
+            held: Vec::new(),
+            unwritten: Vec::new(),
+        }
     }
 
-    /// Takes an answer that has this [order](outrider_core::client::op::Valid::order). Gives it
-    /// back if it is to be written now; else a job, unless that is at work.
-    pub(super) fn enter(&mut self, order: u64, answer: Answer<T>) -> Result<T, Option<Job>> {
+    /// Takes an answer. Gives it back if it is to be [written](Self::written) now; else a job,
+    /// unless that is at work.
+    pub(super) fn enter(&mut self, answer: Answer<T>) -> Result<T, Option<Job>> {
         for mention in &answer.mentions {
             if matches!(mention.act, Act::Opens { .. }) {
                 self.open(mention);
             }
             if let Some(file) = self.files.get_mut(&mention.ino) {
-                file.see(answer.pid, order, *mention);
+                file.see(answer.pid, answer.order, *mention);
             }
         }
         self.pass(answer)
+    }
+
+    /// The answer of this order, which has passed, is written.
+    pub(super) fn written(&mut self, order: u64) {
+        self.unwritten.retain(|(unwritten, _)| *unwritten != order);
+    }
+
+    /// The orders of answers for which a cutter or an appender of the file may still wait.
+    pub(super) fn unwritten(&self, ino: Ino) -> Vec<u64> {
+        self.unwritten.iter().filter(|(_, file)| *file == ino).map(|(order, _)| *order).collect()
     }
 
     /// A handle of the file is closed.
@@ -326,9 +346,13 @@ impl<T> Sizes<T> {
             }
         }
         for mention in answer.mentions {
-            match self.files.get_mut(&mention.ino) {
-                Some(file) => file.write(answer.pid, mention),
-                None => self.remember(&mention),
+            let Some(file) = self.files.get_mut(&mention.ino) else {
+                self.remember(&mention);
+                continue;
+            };
+            file.write(answer.pid, mention);
+            if matches!(mention.act, Act::Tells { .. } | Act::Sets | Act::Extends { .. }) {
+                self.unwritten.push((answer.order, mention.ino));
             }
         }
         Ok(answer.body)

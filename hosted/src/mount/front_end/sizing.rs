@@ -4,7 +4,7 @@
 //! What this module deliberately doesn't know: which size, and why.
 
 use super::{CoreHandle, Ended, FrontEnd, Pending, Waiting, What, locked};
-use crate::fuse::{Replies, have_cut, have_run, is_cutting, is_stuck};
+use crate::fuse::{Replies, have_cut, have_run, held_up_cutters, is_stuck};
 use crate::mount::sizes::{Act, Answer, Job, Mention, Report};
 use outrider_core::client::op::{
     Attr, Caller, EntryReader, FallocateMode, Op, OpenHow, Reply, Request, RequestId, Seen, WriteAt,
@@ -121,15 +121,31 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         let (id, pid, order) = (ended.id, ended.pending.pid, ended.valid.order);
         let sizing = ended.pending.sizing;
-        let passed = locked(&self.sizes).enter(order, Answer { pid, mentions, body: ended });
+        let passed = locked(&self.sizes).enter(Answer { pid, order, mentions, body: ended });
         match passed {
-            Ok(ended) => return self.answer(ended),
+            Ok(ended) => return self.answer_passed(ended),
             Err(job) => job.into_iter().for_each(|job| self.start(job)),
         }
         if let Sizing::Writes(ino, _) = sizing {
             // It waits for a cutter, who may wait for a page that stands in line behind it.
             let next = locked(&self.pages).leave(ino, id, None);
             next.into_iter().for_each(|next| self.hand_on(next));
+        }
+    }
+
+    fn answer_passed(&self, ended: Ended) {
+        let order = ended.valid.order;
+        self.answer(ended);
+        locked(&self.sizes).written(order);
+    }
+
+    /// Until its answer is written a thread sleeps, as one does that has heard it.
+    fn await_written(&self, ino: Ino) {
+        let (began, mut left) = (Instant::now(), locked(&self.sizes).unwritten(ino));
+        while !left.is_empty() && began.elapsed() < CORRECTING_MAX {
+            std::thread::sleep(AGAIN);
+            let unwritten = locked(&self.sizes).unwritten(ino);
+            left.retain(|order| unwritten.contains(order));
         }
     }
 
@@ -145,7 +161,7 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     fn report(&self, ino: Ino, report: Report) {
         let (answers, jobs) = locked(&self.sizes).report(ino, report);
-        answers.into_iter().for_each(|ended| self.answer(ended));
+        answers.into_iter().for_each(|ended| self.answer_passed(ended));
         jobs.into_iter().for_each(|job| self.start(job));
         // The answers may have had memory that others wait for, and pages that were left out.
         self.deliver(&mut self.feed(None));
@@ -168,9 +184,9 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.report(ino, Report::Raised(size));
     }
 
-    fn await_cutters(&self, ino: Ino, mut cutters: Vec<u32>) {
-        have_run(cutters.iter().copied());
-        cutters.retain(|pid| is_cutting(*pid));
+    fn await_cutters(&self, ino: Ino, cutters: Vec<u32>) {
+        self.await_written(ino);
+        let cutters = held_up_cutters(cutters);
         if !cutters.is_empty() {
             self.report(ino, Report::CutterWaits);
             have_cut(cutters);
@@ -187,6 +203,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         // Who has no descriptor has mapped the file, and reads zeros behind its end anyway.
         loop {
             let (size, appender) = locked(&self.sizes).lower(ino);
+            self.await_written(ino);
             have_run(appender);
             let Some(descriptor) = find().filter(|_| !is_late()) else { break };
             if descriptor.known_size().is_some_and(|known| known <= size) {

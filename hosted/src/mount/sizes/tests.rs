@@ -24,7 +24,7 @@ fn enter_as(
 ) -> Result<u32, Option<Job>> {
     let rights = (act != APPENDS).then_some((mode, 0, 0));
     let mentions = vec![Mention { ino: FILE, size, rights, act }];
-    sizes.enter(pid.into(), Answer { pid, mentions, body: pid })
+    sizes.enter(Answer { pid, order: pid.into(), mentions, body: pid })
 }
 
 /// The file is open, with 100 bytes.
@@ -62,6 +62,25 @@ fn who_learns_that_a_file_has_grown_waits_until_the_kernel_knows() {
         assert_eq!(raise(sizes, 300), [2, 3]);
         assert_eq!(enter(sizes, 4, act, 300), Ok(4));
     }
+}
+
+#[test]
+fn an_answer_that_may_set_the_size_is_waited_for_until_it_is_written() {
+    for (act, is_waited_for) in [(TELLS, true), (Act::Sets, true), (APPENDS, true), (PAGES, false)]
+    {
+        let sizes = &mut opened(false);
+        assert_eq!(enter(sizes, 2, act, 50), Ok(2));
+        sizes.written(1);
+        assert_eq!(sizes.unwritten(FILE) == [2], is_waited_for, "{act:?}");
+        sizes.written(2);
+        assert!(sizes.unwritten(FILE).is_empty());
+    }
+    let sizes = &mut opened(false);
+    assert_eq!(enter(sizes, 2, TELLS, 300), RAISE);
+    assert!(sizes.unwritten(FILE).is_empty(), "the job for which it is held would wait for it");
+    assert_eq!(raise(sizes, 300), [2]);
+    sizes.written(1);
+    assert_eq!(sizes.unwritten(FILE), [2]);
 }
 
 #[test]
