@@ -16,6 +16,9 @@
 //! * A thread that enters another size than the kernel had is a *cutter*: it then clears the page
 //!   behind that size, however long it must wait for that page. The size grows only when cutters
 //!   have heard. Reads of pages don't wait for one who may be waiting for them.
+//! * Pages that were given meanwhile go again before an append is answered whose end, as the kernel
+//!   counts it, lies behind the file's.
+//! * The kernel's size counts as lowered only when all have heard who were told a larger one.
 //! * Nobody counts as having heard an answer that has passed and isn't written yet.
 //! * No size is set while one is being raised, which could come later.
 //! * Raising has the kernel throw away all attributes that are on their way. So nothing is raised
@@ -34,8 +37,8 @@ mod tests;
 /// Of so many files that aren't open it is remembered what the kernel was told. One may be opened
 /// next, and have changed in between.
 const RECENT: usize = 4093;
-/// Cutters that are remembered of one file.
-const CUTTERS_MAX: usize = 32;
+/// Cutters that are remembered of one file, and as many lengtheners.
+const THREADS_MAX: usize = 32;
 
 /// What an answer does with the size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,8 +146,8 @@ struct File {
     /// It was written or raised since attributes were told.
     is_stirred: bool,
     cutters: VecDeque<u32>,
-    /// Who has appended last, and may not have heard that.
-    appender: Option<u32>,
+    /// Who may not have heard yet of an append, or of a size that is too large by now.
+    lengtheners: VecDeque<u32>,
     raising: Raising,
     is_lowering: bool,
     /// The thread that asks for that.
@@ -215,7 +218,9 @@ impl File {
             Act::Sets if !self.is_paged => (known.least, known.most) = (size, size),
             Act::Extends { appends } => {
                 self.is_stirred = true;
-                self.appender = appends.then_some(pid).or(self.appender);
+                if appends {
+                    note(&mut self.lengtheners, pid);
+                }
                 known.most = known.most.max(size);
                 known.least = known.least.max(if self.is_paged { 0 } else { size });
             }
@@ -223,8 +228,10 @@ impl File {
                 self.is_stirred = false;
                 known.may_be(size);
                 if known.least < known.most {
-                    self.cutters.truncate(CUTTERS_MAX - 1);
-                    self.cutters.push_front(pid);
+                    note(&mut self.cutters, pid);
+                }
+                if size > self.size {
+                    note(&mut self.lengtheners, pid);
                 }
             }
             Act::Opens { .. } | Act::Reads | Act::ReadsPages { .. } => {}
@@ -239,7 +246,7 @@ pub(super) struct Sizes<T> {
     /// Each inode has one place here, which it shares with others.
     recent: Vec<Option<(Ino, Known)>>,
     held: Vec<Answer<T>>,
-    /// Answers that have passed and may change the size of an open file, by their order.
+    /// Answers that have passed and may change the size of an open file or pad it, by their order.
     unwritten: Vec<(u64, Ino)>,
 }
 
@@ -272,7 +279,7 @@ impl<T> Sizes<T> {
         self.unwritten.retain(|(unwritten, _)| *unwritten != order);
     }
 
-    /// The orders of answers for which a cutter or an appender of the file may still wait.
+    /// The orders of such answers about the file that are still to be written.
     pub(super) fn unwritten(&self, ino: Ino) -> Vec<u64> {
         self.unwritten.iter().filter(|(_, file)| *file == ino).map(|(order, _)| *order).collect()
     }
@@ -291,9 +298,19 @@ impl<T> Sizes<T> {
     }
 
     /// The size to which the kernel's is to be lowered, and who must hear first.
-    pub(super) fn lower(&mut self, ino: Ino) -> (u64, Option<u32>) {
+    pub(super) fn lower(&mut self, ino: Ino) -> (u64, Vec<u32>) {
         let file = self.at_work(ino);
-        (file.size, file.appender.take())
+        let hearers = file.lengtheners.drain(..).chain(file.cutters.iter().copied());
+        (file.size, hearers.collect())
+    }
+
+    /// From where on pages must go before a raising is over: a write is held that will let the
+    /// kernel's size reach beyond.
+    pub(super) fn overreached(&mut self, ino: Ino) -> Option<u64> {
+        let end = self.at_work(ino).size;
+        let mut held = self.held.iter().flat_map(|answer| &answer.mentions);
+        held.any(|at| at.ino == ino && matches!(at.act, Act::Extends { .. }) && at.size > end)
+            .then_some(end)
     }
 
     /// The size to which the kernel's is to be raised now; or cutters who must hear first.
@@ -320,7 +337,7 @@ impl<T> Sizes<T> {
             Report::Asks(pid) => file.asker = Some(pid),
             Report::Lowered => {
                 (file.is_lowering, file.asker) = (false, None);
-                if file.appender.is_none() {
+                if file.lengtheners.is_empty() {
                     file.known.most = file.size;
                 }
             }
@@ -351,7 +368,10 @@ impl<T> Sizes<T> {
                 continue;
             };
             file.write(answer.pid, mention);
-            if matches!(mention.act, Act::Tells { .. } | Act::Sets | Act::Extends { .. }) {
+            if !matches!(
+                mention.act,
+                Act::Opens { .. } | Act::Reads | Act::ReadsPages { is_short: false }
+            ) {
                 self.unwritten.push((answer.order, mention.ino));
             }
         }
@@ -369,7 +389,7 @@ impl<T> Sizes<T> {
             is_paged: false,
             is_stirred: false,
             cutters: VecDeque::new(),
-            appender: None,
+            lengtheners: VecDeque::new(),
             raising: Raising::No,
             is_lowering: false,
             asker: None,
@@ -405,6 +425,13 @@ impl<T> Sizes<T> {
             self.recent[place(ino)] = Some((ino, *known));
             self.files.remove(&ino);
         }
+    }
+}
+
+fn note(threads: &mut VecDeque<u32>, pid: u32) {
+    if !threads.contains(&pid) {
+        threads.truncate(THREADS_MAX - 1);
+        threads.push_front(pid);
     }
 }
 

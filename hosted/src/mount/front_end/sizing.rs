@@ -180,8 +180,23 @@ impl<H: CoreHandle> FrontEnd<H> {
                 Err(cutters) => self.await_cutters(ino, cutters),
             }
         };
+        let overreached = locked(&self.sizes).overreached(ino);
+        if let Some(end) = overreached {
+            self.drop_padding(&replies, ino, end);
+        }
         self.call_aside(|_| (), || false, move || replies.raise_size(ino, size));
         self.report(ino, Report::Raised(size));
+    }
+
+    /// Has the kernel drop the zeros that it has got behind a file's end. A page that it is asking
+    /// for again is as good as gone: its answer is held.
+    fn drop_padding(&self, replies: &Replies, ino: Ino, end: u64) {
+        let (readers, notifier) = (locked(&self.pages).readers(ino), replies.notifier());
+        self.await_written(ino);
+        have_run(readers.iter().copied());
+        // It fails when the connection has ended.
+        self.call_aside(|_| (), || false, move || drop(notifier.drop_range(ino, end..u64::MAX)));
+        have_run(readers);
     }
 
     fn await_cutters(&self, ino: Ino, cutters: Vec<u32>) {
@@ -202,9 +217,9 @@ impl<H: CoreHandle> FrontEnd<H> {
         let find = || [pid].iter().chain(&readers).find_map(|pid| replies.descriptor(*pid, ino));
         // Who has no descriptor has mapped the file, and reads zeros behind its end anyway.
         loop {
-            let (size, appender) = locked(&self.sizes).lower(ino);
+            let (size, hearers) = locked(&self.sizes).lower(ino);
             self.await_written(ino);
-            have_run(appender);
+            have_run(hearers);
             let Some(descriptor) = find().filter(|_| !is_late()) else { break };
             if descriptor.known_size().is_some_and(|known| known <= size) {
                 break;

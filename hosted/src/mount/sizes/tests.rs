@@ -150,6 +150,32 @@ fn a_size_is_lowered_after_an_appender_has_counted_on_from_the_old_one() {
     assert_eq!(enter(sizes, 2, LAST_PAGE, 10), Err(Some(lower)));
     assert_eq!(enter(sizes, 3, APPENDS, 110), Ok(3));
     assert_eq!(sizes.report(FILE, Report::Lowered), (vec![], vec![lower]));
-    assert_eq!(sizes.lower(FILE), (10, Some(3)));
+    assert_eq!(sizes.lower(FILE), (10, vec![3]));
     assert_eq!(sizes.report(FILE, Report::Lowered), (vec![2], vec![]));
+}
+
+#[test]
+fn a_size_is_lowered_after_a_larger_one_was_heard_that_is_out_of_date() {
+    let (sizes, lower) = (&mut opened(false), Job::Lower(FILE, 3));
+    assert_eq!(enter(sizes, 3, LAST_PAGE, 10), Err(Some(lower)));
+    assert_eq!(enter(sizes, 2, TELLS, 100), Ok(2), "it was overtaken");
+    assert_eq!(sizes.report(FILE, Report::Lowered), (vec![], vec![lower]));
+    assert!(sizes.lower(FILE).1.contains(&2));
+    assert_eq!(sizes.report(FILE, Report::Lowered), (vec![3], vec![]));
+}
+
+#[test]
+fn zeros_that_pass_a_held_append_go_if_the_kernel_has_placed_that_behind_the_end() {
+    for (kernels_end, dropped) in [(20, None), (110, Some(20))] {
+        let sizes = &mut opened(false);
+        assert_eq!(enter(sizes, 2, TELLS, 10), Ok(2));
+        assert_eq!(enter(sizes, 3, APPENDS, kernels_end), RAISE);
+        assert_eq!(sizes.raise(FILE), Err(vec![2]));
+        sizes.report(FILE, Report::CutterWaits);
+        assert_eq!(enter(sizes, 4, LAST_PAGE, 20), Err(Some(Job::Lower(FILE, 4))));
+        assert_eq!(sizes.report(FILE, Report::Lowered), (vec![4], vec![]));
+        assert_eq!(sizes.raise(FILE), Ok(20));
+        assert_eq!(sizes.overreached(FILE), dropped);
+        assert!(sizes.unwritten(FILE).contains(&4));
+    }
 }
