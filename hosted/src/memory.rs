@@ -44,6 +44,17 @@ pub fn serve_reclaim() {
     let _ = configure_io_flusher_behavior(true);
 }
 
+/// Has all threads allocate from one heap; to be called before there are others. The GNU C library
+/// would give several a heap each, and each would keep the most that it ever held.
+#[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "no library wraps mallopt"))]
+pub fn share_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes two numbers, and sets a limit under the allocator's own lock.
+    unsafe {
+        nix::libc::mallopt(nix::libc::M_ARENA_MAX, 1);
+    }
+}
+
 /// Keeps the program and all that it has bought in memory once they are touched: a lease doesn't
 /// wait for them to be read back.
 pub fn keep_resident() {

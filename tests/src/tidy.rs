@@ -99,6 +99,7 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/crc32c/",
     "hosted/src/disk/ring.rs",
     "hosted/src/fuse/size.rs",
+    "hosted/src/memory.rs",
     "hosted/src/mount/movers/ring.rs",
     "unikernel/",
     "tests/src/region.rs",

@@ -51,7 +51,7 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fuse::{self, Mount};
 use outrider_hosted::host::{clock_ms, machine};
 use outrider_hosted::last_word::LastWord;
-use outrider_hosted::memory::{keep_resident, region, serve_reclaim};
+use outrider_hosted::memory::{keep_resident, region, serve_reclaim, share_heap};
 use outrider_hosted::mount::{DataDevice, FrontEnd, Leave, MountOptions, NoServer, Piece};
 use outrider_hosted::net::TcpNetwork;
 use outrider_hosted::node::{Handle, HostedPump, Next, Owner, Runner};
@@ -421,6 +421,7 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         let _ = rustix::process::setsid();
     }
     serve_reclaim();
+    share_heap();
     let metrics = parsed.metrics.map(Beside::listen).transpose()?;
     let _held = hold(path, volume)?;
     let mut signals = Signals::catch().map_err(failed)?;
