@@ -121,8 +121,9 @@ impl Volume {
 fn what_a_dead_mount_was_lent_is_free_when_it_is_fenced() {
     let Some(volume) = Volume::make() else { return };
     let script = volume.0.path().join("fence");
-    // It fails the first time.
-    let body = "#!/bin/sh\ncd \"${0%/*}\"\necho $1 >> asked\ntest $OUTRIDER_FAILURES -gt 0\n";
+    // It fails the first time, and the second waits for a look at the leader.
+    let body = "#!/bin/sh\ncd \"${0%/*}\"\necho $1 >> asked\ntest $OUTRIDER_FAILURES -gt 0 &&\n\
+        while test -e fence -a ! -e looked; do sleep 0.1; done\n";
     fs::write(&script, body).unwrap();
     volume.refused(&["server", "--slot", "0", "--fence", "v", "v"], "--fence names one");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
@@ -135,6 +136,7 @@ fn what_a_dead_mount_was_lent_is_free_when_it_is_fenced() {
     let leader = volume.leader();
     assert_eq!(leader["clients_quarantined"], 1, "{leader}");
     assert_ne!(leader["blocks_quarantined"], 0, "{leader}");
+    fs::write(volume.0.path().join("looked"), "").unwrap();
     server.hear(&format!("client {client} is fenced"));
     server.hear(&format!("client {client} has left the volume"));
     let leader = volume.leader();
