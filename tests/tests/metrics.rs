@@ -3,9 +3,10 @@
 //! Needs user 0 and /dev/fuse, and says so where they are lacking.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{Process, program, unused_port};
+use crate::process::{Process, program, until, unused_port};
 use crate::volume::Volume;
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -23,6 +24,37 @@ fn metrics(path: &Path) -> String {
     let output = Command::new(program()).arg("metrics").arg(path).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// Checks that each series appears once, below the TYPE line of its family, and that the buckets of
+/// each histogram ascend to a single `+Inf`, which equals the count.
+fn check_format(text: &str) {
+    let (mut family, mut seen, mut buckets) = ("", BTreeSet::new(), Vec::new());
+    let mut histograms = 0;
+    for line in text.lines().filter(|line| !line.starts_with("# HELP ")) {
+        if let Some(declared) = line.strip_prefix("# TYPE ") {
+            family = declared.split_once(' ').unwrap().0;
+            assert!(seen.insert(family), "{line}");
+            continue;
+        }
+        let (series, sample) = line.rsplit_once(' ').unwrap();
+        let sample: f64 = sample.parse().unwrap();
+        assert!(sample.is_finite() && seen.insert(series), "{line}");
+        match series.strip_prefix(family).unwrap().split_once('{').unwrap() {
+            ("_bucket", labels) => {
+                let bound = labels.rsplit_once("le=\"").unwrap().1.strip_suffix("\"}").unwrap();
+                buckets.push((bound, bound.parse::<f64>().unwrap(), sample));
+            }
+            ("_count", _) => {
+                assert!(buckets.is_sorted_by(|a, b| a.1 < b.1 && a.2 <= b.2), "{buckets:?}");
+                assert_eq!(buckets.last(), Some(&("+Inf", f64::INFINITY, sample)));
+                buckets.clear();
+                histograms += 1;
+            }
+            (suffix, _) => assert!(matches!(suffix, "" | "_sum"), "{line}"),
+        }
+    }
+    assert!(histograms > 0 && text.ends_with('\n'));
 }
 
 #[test]
@@ -43,6 +75,7 @@ fn what_a_mount_and_its_volume_do_is_counted() {
     assert_eq!(value(&text, created), 3.0);
     let took = "outrider_mount_operation_seconds_sum{operation=\"create\"";
     assert!(value(&text, took) > 0.0);
+    check_format(&text);
     mount.stop();
     server.stop();
 }
@@ -70,12 +103,14 @@ fn they_are_served_to_whoever_asks_in_http() {
     serves.hear("metrics are at http://127.0.0.1:");
     let served = answer(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(served.starts_with("HTTP/1.1 200 OK\r\n") && served.contains("\noutrider_up{"));
-    for (nonsense, status) in [
+    for (request, status) in [
         (&b"GET / HTTP/1.1\r\n\r\n"[..], "404"),
+        (b"GET /metrics?a=b HTTP/1.1\r\n\r\n", "200"),
+        (b"GET /metricsa HTTP/1.1\r\n\r\n", "404"),
         (b"POST /metrics HTTP/1.1\r\n\r\n", "400"),
         (b"\r\n", "400"),
     ] {
-        assert!(answer(port, nonsense).starts_with(&format!("HTTP/1.1 {status} ")));
+        assert!(answer(port, request).starts_with(&format!("HTTP/1.1 {status} ")));
     }
     // Whoever sends no text is let go, and holds nobody up.
     assert_eq!(answer(port, &[0xff; 40_000]), "");
@@ -84,6 +119,31 @@ fn they_are_served_to_whoever_asks_in_http() {
     second.hear("cannot listen at 127.0.0.1:");
     assert_eq!(second.end().code(), Some(1));
     serves.kill();
+}
+
+#[test]
+fn slow_peers_delay_no_scrape_and_are_disconnected() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let port = unused_port();
+    let mut command = Command::new(program());
+    command.args(["metrics", "--listen", &port.to_string()]).arg(volume.device());
+    let mut server = Process::start(&mut command);
+    server.hear("metrics are at");
+    let connect = || {
+        let mut peer = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        peer.write_all(b"GET /met").unwrap();
+        peer
+    };
+    // More peers than the server keeps.
+    let _idle: Vec<_> = (0..100).map(|_| connect()).collect();
+    let (mut slow, mut endless) = (connect(), connect());
+    assert!(answer(port, b"GET /metrics HTTP/1.1\r\n\r\n").contains("\noutrider_up{"));
+    // That request overtook this one, which is still open.
+    slow.write_all(b"rics HTTP/1.1\r\n\r\n").unwrap();
+    let mut response = String::new();
+    slow.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    until("the endless request is cut off", || endless.write_all(b"x").err());
 }
 
 /// Pages of memory that a process has.

@@ -1,6 +1,4 @@
-//! Metrics as Prometheus reads them.
-//!
-//! What this module deliberately doesn't know: what they say.
+//! The metrics page, in Prometheus' text format 0.0.4.
 
 use crate::commands::mkfs::show_uuid;
 use outrider_core::format::super_block::Super;
@@ -85,10 +83,11 @@ impl Page {
             let (mut buckets, mut count) = (Vec::new(), 0);
             for (range, here) in counts.into_iter().enumerate() {
                 count += here;
+                // The encoder adds the last bucket, `+Inf`, from the sample count.
+                let Some(end) = range_end(range) else { continue };
                 let mut bucket = Bucket::default();
                 bucket.set_cumulative_count(count);
-                let end = range_end(range).map_or(f64::INFINITY, |end| end.as_secs_f64());
-                bucket.set_upper_bound(end);
+                bucket.set_upper_bound(end.as_secs_f64());
                 buckets.push(bucket);
             }
             let mut histogram = Histogram::default();
