@@ -96,7 +96,7 @@ mod wire;
 
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
-pub use caller::{Ids, Reach, is_dying, is_ending, is_member, is_truncating, reach};
+pub use caller::{Ids, Reach, has_fatal_signal, is_dying, is_member, is_truncating, reach};
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
 pub use hearing::{have_cut, have_heard, have_run, held_up_cutters, is_stuck};
@@ -122,7 +122,7 @@ pub trait Filesystem: Send + Sync + 'static {
     /// with [`Options::file_locks`], and is not answered.
     fn handle_close(&self, ino: Ino, owner: u64);
 
-    /// The thread that waits for the request has got a signal. If [it ends](is_ending) for that, an
+    /// The thread that waits for the request has got a signal. If it is [fatal](is_dying), an
     /// answer is still to be given, soon; see
     /// [`Resume::Interrupted`](outrider_core::client::op::Resume::Interrupted). `false` for a
     /// request that it doesn't know (yet, or any more): the kernel then repeats the interrupt if it

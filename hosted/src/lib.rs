@@ -24,6 +24,7 @@ pub mod pause;
 pub mod report;
 pub mod service_manager;
 pub mod signals;
+pub mod sys;
 pub mod text;
 pub mod wait;
 pub mod witness;

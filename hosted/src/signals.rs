@@ -8,12 +8,12 @@
 //! * A signal that was ignored when the program was started stays so: nohup(1) has its effect.
 
 use crate::clock::BootClock;
+use crate::sys::procfs::Process;
 use crate::wait::{Bell, wait};
 use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::low_level::pipe;
-use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -146,11 +146,7 @@ impl Requests {
 
 /// The signals that this process ignores, as the system shows them.
 fn ignored() -> io::Result<u64> {
-    let status = fs::read("/proc/self/status")?;
-    let status = String::from_utf8_lossy(&status);
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.ok_or_else(|| ErrorKind::InvalidData.into())
+    Process::current().status()?.ignored_signals().ok_or_else(|| ErrorKind::InvalidData.into())
 }
 
 const fn bit(signal: i32) -> u64 {

@@ -61,6 +61,7 @@ use crate::clock::BootClock;
 use crate::fuse::{Connection, Spare};
 use crate::pause::missed;
 use crate::report::{hand_on, warn};
+use crate::sys::procfs::Process;
 use outrider_core::format::ClientId;
 use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -372,7 +373,7 @@ pub fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Re
     while watch.wait(&reports)? {
         watch.read(&mut reports)?;
         watch.judge(pid)?;
-        watch.kernel.iter().filter(|_| is_dying(pid)).for_each(Spare::wind_up);
+        watch.kernel.iter().filter(|_| is_zombie(&watch.node)).for_each(Spare::wind_up);
     }
     watch.kernel.take().iter().for_each(Spare::wind_up);
     if watch.killed {
@@ -383,10 +384,9 @@ pub fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Re
     Ok(watch.name)
 }
 
-/// Whether the first thread of the process has ended.
-fn is_dying(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('Z'))
+/// Whether the main thread of the process has exited.
+fn is_zombie(pidfd: impl AsFd) -> bool {
+    Process::of_pidfd(pidfd).and_then(|process| process.state()) == Some('Z')
 }
 
 impl Watch {

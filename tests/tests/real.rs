@@ -37,6 +37,7 @@ mod odd_names;
 mod outrider_program;
 mod outrider_server;
 mod pages;
+mod pid_namespace;
 mod preallocation;
 mod protection;
 mod remount;

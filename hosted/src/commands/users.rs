@@ -10,6 +10,7 @@
 
 use super::hold::number;
 use outrider_hosted::mounts::mounts;
+use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use std::ffi::OsStr;
 use std::fs;
@@ -135,12 +136,9 @@ impl System {
         users.map(|id| format!("{} (process {id})", self.command(id))).collect()
     }
 
-    /// Whether a process doesn't run until somebody lets it go on, see proc_pid_stat(5).
+    /// Whether a process is stopped by a signal or a debugger.
     fn is_stopped(&self, id: u32) -> bool {
-        let line = text(&self.proc.join(format!("{id}/stat"))).unwrap_or_default();
-        // Its name may have anything in it, parentheses too.
-        let state = line.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-        matches!(state, Some('T' | 't'))
+        matches!(Process::at(self.proc.join(id.to_string())).state(), Some('T' | 't'))
     }
 
     /// Other processes that have it open.
@@ -154,14 +152,12 @@ impl System {
                 Some(_) => name.starts_with("/dev") && known_number(descriptor) == device,
             })
         };
-        let all = fs::read_dir(&self.proc).into_iter().flatten().flatten();
-        let ids = all.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let others = ids.filter(|id| *id != std::process::id());
-        let uses = |id: &u32| {
-            let open = fs::read_dir(self.proc.join(format!("{id}/fd"))).into_iter().flatten();
-            open.flatten().any(|entry| is_it(&entry.path()))
-        };
-        others.filter(uses).collect()
+        // This process may have another id in this procfs than in its own pid namespace.
+        let own = fs::read_link(self.proc.join("self")).ok();
+        let own = own.and_then(|own| own.to_str()?.parse::<u32>().ok());
+        let others = Process::all(&self.proc).filter(|(id, _)| Some(*id) != own);
+        let users = others.filter(|(_, process)| process.open_files().any(|link| is_it(&link)));
+        users.map(|(id, _)| id).collect()
     }
 
     /// What a process is called; of this program with the command. A process can call itself

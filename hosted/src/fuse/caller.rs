@@ -1,31 +1,22 @@
-//! What `/proc` says of the thread that waits for a request.
+//! The identity and state of the thread that waits for a request.
+//!
+//! A request carries the thread's id in the mount's pid namespace, or 0 if the thread is outside
+//! it. Nothing can be learned about such a thread beyond the user and group in the request.
 
 use super::wire::InHeader;
+use crate::sys::procfs::{self, Process, Status};
 use nix::libc::SYS_ftruncate;
 use outrider_core::client::op::{Caller, Op};
-use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// Signals, as bits, that don't end a process which has said nothing about them: CHLD, CONT, STOP,
-/// TSTP, TTIN, TTOU, URG, WINCH.
-const HARMLESS: u64 = bits(&[17, 18, 19, 20, 21, 22, 23, 28]);
-
-const fn bits(signals: &[u32]) -> u64 {
-    let (mut bits, mut at) = (0, 0);
-    while at < signals.len() {
-        bits |= 1 << (signals[at] - 1);
-        at += 1;
-    }
-    bits
+/// The id under which the requesting thread appears in `/proc`, or 0 if it does not.
+pub(super) fn visible_pid(header: &InHeader) -> u32 {
+    if procfs::is_own_namespace() { header.pid } else { 0 }
 }
 
-fn status(pid: u32) -> Option<String> {
-    fs::read_to_string(format!("/proc/{pid}/status")).ok()
-}
-
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+fn status(pid: u32) -> Option<Status> {
+    Process::thread(pid)?.status().ok()
 }
 
 /// User and group in requests to a mount that can be id-mapped, but for those that make something.
@@ -45,10 +36,8 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
         }
         _ => false,
     };
-    let status = matters.then(|| status(header.pid)).flatten().unwrap_or_default();
-    // The last of four is the one that counts for files.
-    let id = |name| field(&status, name)?.split_ascii_whitespace().next_back()?.parse().ok();
-    let (uid, gid) = (id("Uid").unwrap_or(UNSAID), id("Gid").unwrap_or(UNSAID));
+    let status = matters.then(|| status(header.pid)).flatten();
+    let (uid, gid) = status.and_then(|status| status.fs_ids()).unwrap_or((UNSAID, UNSAID));
     Caller { mapped: true, ..Caller::checked(uid, gid, header.pid) }
 }
 
@@ -57,22 +46,20 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
 /// Thread 0 (the kernel, or a process this one can't see) is in none.
 #[must_use]
 pub fn is_member(pid: u32, gid: u32) -> bool {
-    let Some(status) = status(pid) else { return false };
-    let groups = field(&status, "Groups");
-    groups
-        .is_some_and(|groups| groups.split_ascii_whitespace().any(|group| group.parse() == Ok(gid)))
+    status(pid).is_some_and(|status| status.groups().any(|group| group == gid))
 }
 
-/// Whether the thread ends as soon as it waits no more. Of one that can't be seen that is believed.
+/// Whether a signal will end the thread once its request is answered. `None` if the thread is not
+/// visible in `/proc`.
 #[must_use]
-pub fn is_ending(pid: u32) -> bool {
-    status(pid).is_none_or(|status| is_killed(&status))
+pub fn has_fatal_signal(pid: u32) -> Option<bool> {
+    status(pid).map(|status| status.has_fatal_signal())
 }
 
-/// The same only of one that can be seen.
+/// Whether the thread is known to have a fatal signal pending.
 #[must_use]
 pub fn is_dying(pid: u32) -> bool {
-    status(pid).is_some_and(|status| is_killed(&status))
+    has_fatal_signal(pid) == Some(true)
 }
 
 /// Numbers of ftruncate(2): this program's, and that of 32-bit programs on x86-64 and ARM64, where
@@ -88,8 +75,9 @@ const REST: Duration = Duration::from_micros(100);
 /// that is not believed.
 #[must_use]
 pub fn is_truncating(pid: u32) -> bool {
+    let Some(thread) = Process::thread(pid) else { return false };
     for _ in 0..LOOKS {
-        match fs::read_to_string(format!("/proc/{pid}/syscall")) {
+        match thread.read("syscall") {
             Ok(call) if call.starts_with("running") => sleep(REST),
             Ok(call) => {
                 let number = call.split_ascii_whitespace().next();
@@ -164,32 +152,20 @@ fn look_at_reach(pid: u32, op: &Op) -> Option<Reach> {
     let needed = if owner { CHOWN } else { 0 } | if others { FOWNER } else { 0 };
     let protects = matches!(op, Op::Setattr { set, .. } if set.protection.is_some());
     let needed = needed | if protects { LINUX_IMMUTABLE } else { 0 };
-    if mask(&status(pid)?, "CapEff") & needed != needed {
+    let thread = Process::thread(pid)?;
+    if thread.status().ok()?.capabilities() & needed != needed {
         return None;
     }
-    let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
-    if namespace("self")? == namespace(&pid.to_string())? {
+    if Process::current().namespace("user").ok()? == thread.namespace("user").ok()? {
         return Some(Reach::Everybodys);
     }
-    let ids = |map| Ids::parse(&fs::read_to_string(format!("/proc/{pid}/{map}")).ok()?);
+    let ids = |map| Ids::parse(&thread.read(map).ok()?);
     Some(Reach::Namespace { users: ids("uid_map")?, groups: ids("gid_map")? })
-}
-
-/// A field that is a set of bits.
-fn mask(status: &str, name: &str) -> u64 {
-    field(status, name).and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0)
-}
-
-/// Whether a signal waits for the thread that it neither blocks, nor ignores, nor handles.
-fn is_killed(status: &str) -> bool {
-    let mask = |name| mask(status, name);
-    let spared = mask("SigBlk") | mask("SigIgn") | mask("SigCgt") | HARMLESS;
-    (mask("SigPnd") | mask("ShdPnd")) & !spared != 0
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Ids, is_ending, is_killed, is_member, is_truncating};
+    use super::{Ids, has_fatal_signal, is_member, is_truncating};
 
     #[test]
     fn a_namespace_has_the_users_that_it_maps() {
@@ -212,23 +188,7 @@ mod tests {
             assert!(is_member(std::process::id(), group.as_raw()));
         }
         assert!(!is_member(std::process::id(), 4_123_456_789));
-        assert!(!is_ending(std::process::id()) && is_ending(0));
+        assert_eq!([std::process::id(), 0].map(has_fatal_signal), [Some(false), None]);
         assert!(!is_truncating(std::process::id()) && !is_truncating(0));
-    }
-
-    #[test]
-    fn only_a_signal_that_nobody_handles_ends_a_thread() {
-        let ends = |pending: u64, shared: u64, [blocked, ignored, caught]: [u64; 3]| {
-            is_killed(&format!(
-                "Name:\tSigPnd\nSigPnd:\t{pending:016x}\nShdPnd:\t{shared:016x}\n\
-                 SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\n"
-            ))
-        };
-        let [kill, alarm, child] = [9, 14, 17].map(|signal| 1 << (signal - 1));
-        assert!(ends(kill, 0, [0; 3]) && ends(0, alarm, [0; 3]));
-        assert!(!ends(0, 0, [0; 3]) && !ends(0, child, [0; 3]));
-        for spared in [[alarm, 0, 0], [0, alarm, 0], [0, 0, alarm]] {
-            assert!(!ends(alarm, 0, spared) && ends(kill, alarm, spared));
-        }
     }
 }

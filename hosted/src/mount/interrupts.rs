@@ -1,27 +1,32 @@
-//! Requests whose threads have got a signal while they wait.
+//! Requests whose threads received a signal while waiting.
+//!
+//! The kernel reports only the first signal for a request, and not whether it is fatal. A thread
+//! with a fatal signal cannot exit until its request is answered.
 //!
 //! # Invariants
 //!
-//! * A request is given up only if its thread ends for the signal: programs that handle one don't
-//!   expect files to fail for it, however long a server is away.
-//! * A thread that ends isn't kept waiting: it is noticed within [`AGAIN`], also if a signal that
-//!   it handles has come first. The kernel tells of the first one only.
-//!
-//! What this module deliberately doesn't know: how a request is given up.
+//! * The request of a thread that is visible in `/proc` is cancelled only for a fatal signal:
+//!   programs that handle a signal do not expect EINTR from files. A fatal signal is noticed within
+//!   [`AGAIN`], even if a handled one came first.
+//! * For any other thread the two cases look the same. Its request is cancelled if it still waits
+//!   [`HIDDEN_THREAD_TIMEOUT`] after the signal.
 
-use crate::fuse::is_ending;
+use crate::fuse::has_fatal_signal;
 use outrider_core::client::op::RequestId;
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// How often threads are looked at again.
+/// Poll interval for the signals of waiting threads.
 const AGAIN: Duration = Duration::from_millis(250);
+/// Longer than a failover or the eviction of a client takes with default settings, and shorter
+/// than systemd waits for a killed process.
+const HIDDEN_THREAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 struct Signalled {
-    /// Which thread waits for each.
-    requests: BTreeMap<RequestId, u32>,
+    /// The waiting thread of each request, and when its signal came.
+    requests: BTreeMap<RequestId, (u32, Instant)>,
     /// One has come since they were looked at.
     is_new: bool,
     closing: bool,
@@ -44,7 +49,7 @@ impl Interrupts {
     /// A signal has come for the thread that waits for this request.
     pub(super) fn add(&self, id: RequestId, pid: u32) {
         let mut signalled = self.signalled();
-        signalled.requests.insert(id, pid);
+        signalled.requests.entry(id).or_insert((pid, Instant::now()));
         signalled.is_new = true;
         self.news.notify_one();
     }
@@ -62,7 +67,8 @@ impl Interrupts {
         let signalled = woken.unwrap_or_else(PoisonError::into_inner).0;
         let waiting = (!signalled.closing).then(|| signalled.requests.clone())?;
         drop(signalled);
-        let ending = waiting.iter().filter(|(_, pid)| is_ending(**pid));
+        let ending =
+            waiting.iter().filter(|(_, (pid, since))| should_cancel(*pid, since.elapsed()));
         let ended: Vec<_> = ending.map(|(id, _)| *id).collect();
         self.signalled().requests.retain(|id, _| !ended.contains(id));
         Some(ended)
@@ -72,5 +78,21 @@ impl Interrupts {
     pub(super) fn close(&self) {
         self.signalled().closing = true;
         self.news.notify_all();
+    }
+}
+
+fn should_cancel(pid: u32, since_signal: Duration) -> bool {
+    has_fatal_signal(pid).unwrap_or(since_signal >= HIDDEN_THREAD_TIMEOUT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, HIDDEN_THREAD_TIMEOUT, should_cancel};
+
+    #[test]
+    fn only_a_hidden_thread_is_cancelled_by_timeout() {
+        assert!(!should_cancel(0, Duration::from_secs(35)));
+        assert!(should_cancel(0, HIDDEN_THREAD_TIMEOUT));
+        assert!(!should_cancel(std::process::id(), HIDDEN_THREAD_TIMEOUT));
     }
 }

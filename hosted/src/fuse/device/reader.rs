@@ -6,7 +6,7 @@
 use super::Device;
 use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
-use crate::fuse::caller::identify;
+use crate::fuse::caller::{identify, visible_pid};
 use crate::fuse::decode::{self, Form, HEAD_BYTES, Memory, Message};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
@@ -72,7 +72,8 @@ impl<F: Filesystem> Reader<F> {
 
     /// A request has come: its head, and so many bytes more. `message` is room to join them.
     fn on_bytes(&mut self, head: &[u8], landed: usize, message: &mut Vec<u8>) {
-        let Ok((header, body)) = InHeader::read_from_prefix(head) else { return };
+        let Ok((mut header, body)) = InHeader::read_from_prefix(head) else { return };
+        header.pid = visible_pid(&header);
         let decoded = if header.opcode == opcode::WRITE {
             decode::decode(&header, body, landed)
         } else {

@@ -1,0 +1,3 @@
+//! Readers for Linux interfaces that describe other processes.
+
+pub mod procfs;
