@@ -1,7 +1,7 @@
-//! A block device that this host's processes of one volume have together, and nobody else.
+//! The exclusive open of a block device, shared by this host's servers and mounts of one volume.
 //!
-//! Whoever is first opens the device exclusively, as a mounted file system does, so that mkfs,
-//! mount(8), pvcreate and wipefs are refused. Whoever comes later gets that same open file:
+//! The first process opens the device with `O_EXCL`, as a mounted file system does, so that mkfs,
+//! mount(8), pvcreate and wipefs are refused. Later processes receive that same open file:
 //!
 //! ```text
 //!   first                                    next
@@ -15,20 +15,21 @@
 //!
 //! # Invariants
 //!
-//! * From the first to the last the device is taken without a gap: the system gives an open file up
-//!   when nobody has it any more, and asks nobody to say so.
-//! * Who has the open file has the socket too, and answers there. So it matters to nobody who was
-//!   first, or whether that is still there.
-//! * Nothing is handed to other users, or taken from them, user 0 excepted.
-//!
-//! What this module deliberately doesn't know: which processes belong together. Who knows the name
-//! does.
+//! * The device stays claimed from the first process to the last: the kernel closes the open file
+//!   only when no process has it.
+//! * Every process that has the open file also has the listening socket, and answers on it.
+//! * Descriptors are exchanged only with processes of the same user, or of root.
+//! * The socket has an abstract name, which released programs use too, and which any user can bind.
+//!   If another process has it, root listens in the [runtime directory](runtime_dir) instead, and
+//!   other users share nothing. The claim itself never depends on the name.
 
+use crate::host::runtime_dir;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt::socket_peercred,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, bind, connect,
+    listen, recvmsg, sendmsg, socket_with, sockopt::socket_peercred,
 };
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
@@ -37,14 +38,19 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long one who has the device may take to hand it on.
 const ANSWER: Duration = Duration::from_secs(2);
 /// The pause after a connection that the system couldn't give.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long an exiting process may keep the name after it has closed the device.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Poll interval for that.
+const BIND_DELAY: Duration = Duration::from_millis(20);
 
 /// A part in the device, until the process ends.
 #[derive(Debug)]
@@ -69,30 +75,20 @@ pub enum Tried {
 }
 
 impl Claim {
-    /// Tries to get a part in a block device, under a name that only its users know.
+    /// Tries to claim a block device, or to join the processes that share it under this name.
     ///
     /// # Errors
     ///
     /// If the device can't be opened, or the system has no sockets to give.
     pub fn try_take(device: &Path, name: &str) -> io::Result<Tried> {
-        let name = SocketAddr::from_abstract_name(name)?;
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(OFlags::EXCL.bits().cast_signed());
         let shared = match options.open(device) {
-            Ok(device) => match UnixListener::bind_addr(&name) {
-                Ok(listener) => Shared { device, listener },
-                // Of one who ends the device may be free already, and the name not yet.
-                Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(Tried::Again),
-                Err(error) => return Err(error),
-            },
+            Ok(device) => Shared { device, listener: listen_at(name)? },
             Err(error) if error.raw_os_error() == Some(Errno::BUSY.raw_os_error()) => {
-                match UnixStream::connect_addr(&name) {
-                    Ok(holder) if is_trusted(&holder) => match receive(&holder)? {
-                        Some(shared) => shared,
-                        None => return Ok(Tried::Again),
-                    },
-                    Ok(_) | Err(_) => return Ok(Tried::Refused),
-                }
+                let Some(holder) = find_holder(name) else { return Ok(Tried::Refused) };
+                let Some(shared) = receive(&holder)? else { return Ok(Tried::Again) };
+                shared
             }
             Err(error) => return Err(error),
         };
@@ -107,6 +103,50 @@ impl Claim {
     pub fn device(&self) -> &File {
         &self.0.device
     }
+}
+
+/// The socket on which later processes ask. Only the holder of the exclusive open calls this, so
+/// any other socket of this name is stale or foreign.
+fn listen_at(name: &str) -> io::Result<UnixListener> {
+    let (address, until) = (SocketAddr::from_abstract_name(name)?, Instant::now() + EXIT_TIMEOUT);
+    while Instant::now() < until {
+        match UnixListener::bind_addr(&address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => std::thread::sleep(BIND_DELAY),
+            bound => return bound,
+        }
+    }
+    let private = private_path(name).and_then(|path| {
+        // If a stale socket cannot be removed, binding fails.
+        let _ = std::fs::remove_file(&path);
+        UnixListener::bind(path)
+    });
+    private.or_else(|_| {
+        let socket = stream_socket()?;
+        bind(&socket, &SocketAddrUnix::new_unnamed())?;
+        listen(&socket, 0)?;
+        Ok(socket.into())
+    })
+}
+
+fn private_path(name: &str) -> io::Result<PathBuf> {
+    Ok(runtime_dir()?.join(name.replace('/', "-")))
+}
+
+fn stream_socket() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
+}
+
+/// A connection to a trusted process that shares the device, if there is one.
+fn find_holder(name: &str) -> Option<UnixStream> {
+    let private = private_path(name).ok().and_then(|path| SocketAddrUnix::new(path).ok());
+    let public = SocketAddrUnix::new_abstract_name(name.as_bytes()).ok();
+    [private, public].into_iter().flatten().find_map(|address| {
+        let stream = UnixStream::from(stream_socket().ok()?);
+        // This also limits the wait for a listener whose backlog is full.
+        stream.set_write_timeout(Some(ANSWER)).ok()?;
+        connect(&stream, &address).ok()?;
+        is_trusted(&stream).then_some(stream)
+    })
 }
 
 /// Hands on what it has to whoever asks, as long as the process lives.

@@ -1,22 +1,18 @@
-//! Who a voter on this host is, and that no other voter of its slot runs beside it.
+//! This host's identity on a volume, and the locks that keep a second server out of a slot.
 //!
-//! A voter may follow another in its slot only when all I/O of the one before has ended. On the
-//! same host that is known without an operator's word: see [`SlotLock`]. So a voter that was killed
-//! is back at once. If the volume is a file, [`lock_in_file`] proves more.
+//! A server may follow another in its slot only when all I/O of its predecessor has ended. On the
+//! same host [`SlotLock`] proves that, so a killed server can restart at once. If the volume is a
+//! local file, [`lock_in_file`] proves it for every process that can use the volume.
 //!
 //! # Invariants
 //!
-//! * A host's name on a volume is the same after a reboot, and tells nobody who doesn't know it
-//!   already the machine's id: it is that id, hashed with the volume's, and with the id of the
-//!   hardware if there is one, which a hypervisor gives each copy of a virtual machine anew. Where
-//!   there is none, copies must not share a machine id (`systemd-machine-id-setup`); containers
-//!   share one only together with the network namespace.
-//! * Released programs leave the id of the hardware out. What stands on a volume under such a name
-//!   is recognised: see [`earlier_name`].
-//! * A machine without an id is named after its boot: it knows itself until the next reboot, after
-//!   which somebody has to vouch for a voter that was not stopped in good order.
-//!
-//! What this module deliberately doesn't know: the election.
+//! * A host's name on a volume survives a reboot and does not reveal the machine id. It is a hash
+//!   of that id, the volume's key, and the hardware id if there is one, which a hypervisor changes
+//!   for each copy of a virtual machine. Copies without a hardware id must not share a machine id
+//!   (`systemd-machine-id-setup`); containers that share one must share the network namespace.
+//! * Released programs leave the hardware id out. Such names are recognised: [`earlier_name`].
+//! * A machine without an id is named after its boot. After a reboot an operator has to confirm
+//!   that a server which did not shut down cleanly is gone.
 
 use crate::clock::SystemEntropy;
 use blake2::{Blake2s256, Digest};
@@ -30,10 +26,14 @@ use outrider_core::quorum::{Exclusion, Identity, Vouched};
 use outrider_hal::Entropy;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
+
+mod slot_lock;
+mod writers;
+
+pub use slot_lock::{SlotLock, slots_held};
 
 /// Where the machine's id may stand: 32 hexadecimal digits, see machine-id(5).
 const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
@@ -41,8 +41,7 @@ const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Sockets with a name: a line for each.
-const SOCKETS: &str = "/proc/net/unix";
+const RUNTIME_DIR: &str = "/run/outrider";
 
 /// Who a voter is that starts here and now.
 ///
@@ -132,35 +131,19 @@ fn digest(purpose: &[u8], volume: &Super, what: &[u8]) -> [u8; 16] {
     std::array::from_fn(|at| digest[at])
 }
 
-/// The right to run a voter in a slot of a volume on this host, for one process at a time.
+/// The directory for locks and sockets that only root can use. Created if it is missing.
 ///
-/// It is a socket with an abstract name. So it needs no directory and no permission, leaves nothing
-/// behind, and the system takes it back only when the last thread of the process has ended: none of
-/// the process's transfers is under way any more by then, also not after SIGKILL.
-#[derive(Debug)]
-pub struct SlotLock {
-    _held: UnixDatagram,
-}
-
-impl SlotLock {
-    /// Takes it; `None` if another process has it.
-    ///
-    /// # Errors
-    ///
-    /// If the system has no sockets to give.
-    pub fn take(volume: &Super, slot: Slot) -> io::Result<Option<SlotLock>> {
-        let name = slot_name(volume, slot);
-        match UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?) {
-            Ok(held) => Ok(Some(SlotLock { _held: held })),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(None),
-            Err(error) => Err(error),
-        }
+/// # Errors
+///
+/// If it cannot be created, or another user can write to it.
+pub fn runtime_dir() -> io::Result<&'static Path> {
+    let dir = Path::new(RUNTIME_DIR);
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let found = dir.metadata()?;
+    if found.uid() != 0 || found.mode() & 0o022 != 0 {
+        return Err(ErrorKind::PermissionDenied.into());
     }
-}
-
-fn slot_name(volume: &Super, slot: Slot) -> String {
-    let name = digest(b"outrider slot", volume, &[slot.number()]);
-    format!("outrider/{:032x}", u128::from_be_bytes(name))
+    Ok(dir)
 }
 
 /// The name under which this host's users of a volume on a block device share their
@@ -169,20 +152,6 @@ fn slot_name(volume: &Super, slot: Slot) -> String {
 pub fn claim_name(volume: &Super, device: u64) -> String {
     let name = digest(b"outrider device", volume, &device.to_le_bytes());
     format!("outrider/{:032x}", u128::from_be_bytes(name))
-}
-
-/// Those of these slots that are taken on this host, as long as nobody takes or leaves one.
-///
-/// # Errors
-///
-/// If the system doesn't tell its sockets.
-pub fn slots_held(volume: &Super, slots: impl Iterator<Item = Slot>) -> io::Result<Vec<Slot>> {
-    let sockets = fs::read(SOCKETS)?;
-    let sockets = String::from_utf8_lossy(&sockets);
-    // An abstract name stands last in its line, behind an @.
-    let names: Vec<&str> =
-        sockets.lines().filter_map(|line| line.rsplit_once(" @")).map(|(_, name)| name).collect();
-    Ok(slots.filter(|slot| names.contains(&slot_name(volume, *slot).as_str())).collect())
 }
 
 /// File systems that no other kernel uses at the same time, so that whoever opens a file meets all
@@ -211,21 +180,36 @@ pub enum FileLock {
 /// If the file can't be opened or locked.
 pub fn lock_in_file(path: &Path, slot: Slot) -> io::Result<FileLock> {
     let file = File::options().read(true).write(true).open(path)?;
-    let local = u32::try_from(rustix::fs::fstatfs(&file)?.f_type).is_ok_and(|t| LOCAL.contains(&t));
-    if !local || !file.metadata()?.is_file() {
+    if !is_local_file(&file)? {
         return Ok(FileLock::Unproven);
     }
-    let lock = libc::flock {
+    match lock_byte(&file, SLOT_BYTES + i64::from(slot.number()))? {
+        true => Ok(FileLock::Held(file)),
+        false => Ok(FileLock::InUse),
+    }
+}
+
+fn is_local_file(file: &File) -> io::Result<bool> {
+    let local = u32::try_from(rustix::fs::fstatfs(file)?.f_type).is_ok_and(|t| LOCAL.contains(&t));
+    Ok(local && file.metadata()?.is_file())
+}
+
+/// Locks one byte for as long as the file stays open. Returns false if it is locked already.
+fn lock_byte(file: &File, offset: i64) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&write_lock(offset))) {
+        Ok(_) => Ok(true),
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn write_lock(offset: i64) -> libc::flock {
+    libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
-        l_start: SLOT_BYTES + i64::from(slot.number()),
+        l_start: offset,
         l_len: 1,
         l_pid: 0,
-    };
-    match fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)) {
-        Ok(_) => Ok(FileLock::Held(file)),
-        Err(Errno::EAGAIN | Errno::EACCES) => Ok(FileLock::InUse),
-        Err(error) => Err(error.into()),
     }
 }
 
@@ -291,13 +275,15 @@ mod tests {
     fn a_slot_is_held_by_one_at_a_time() {
         let [one, other] = [Slot::new(0).unwrap(), Slot::new(1).unwrap()];
         let volume = volume(u64::from(std::process::id()));
-        let held = SlotLock::take(&volume, one).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let take = |slot| SlotLock::take(file.path(), &volume, slot).unwrap();
+        let held = take(one);
         assert!(held.is_some());
-        assert_eq!(slots_held(&volume, [one, other].into_iter()).unwrap(), [one]);
-        assert!(SlotLock::take(&volume, one).unwrap().is_none());
-        assert!(SlotLock::take(&volume, other).unwrap().is_some());
+        assert_eq!(slots_held(file.path(), &volume, [one, other].into_iter()).unwrap(), [one]);
+        assert!(take(one).is_none());
+        assert!(take(other).is_some());
         drop(held);
-        assert!(SlotLock::take(&volume, one).unwrap().is_some());
+        assert!(take(one).is_some());
     }
 
     #[test]

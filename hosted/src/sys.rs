@@ -1,3 +1,4 @@
 //! Readers for Linux interfaces that describe other processes.
 
 pub mod procfs;
+pub mod unix_diag;

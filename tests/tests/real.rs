@@ -25,6 +25,7 @@ mod fuse_front;
 mod given_away;
 mod handles;
 mod health;
+mod host_locks;
 mod journals;
 mod json;
 mod metrics;

@@ -15,7 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// A volume on a block device, and where it is.
-fn made() -> Option<(LoopDevice, Volume)> {
+pub(crate) fn made() -> Option<(LoopDevice, Volume)> {
     let volume = Volume::empty()?;
     std::fs::File::create(volume.device()).unwrap().set_len(64 << 20).unwrap();
     let device = LoopDevice::over(&volume.device())?;
@@ -29,14 +29,14 @@ fn outrider(args: &[&str]) -> Output {
     Command::new(program()).args(args).output().unwrap()
 }
 
-fn serve(device: &LoopDevice) -> Process {
+pub(crate) fn serve(device: &LoopDevice) -> Process {
     let mut server = Command::new(program());
     let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(&device.0));
     server.hear("listens at");
     server
 }
 
-fn mount(device: &LoopDevice, volume: &Volume, name: &str) -> Mount {
+pub(crate) fn mount(device: &LoopDevice, volume: &Volume, name: &str) -> Mount {
     let at = volume.at(name);
     let mut mount = Command::new(program());
     let process = Process::start(mount.args(["mount", "-f"]).arg(&device.0).arg(&at));
@@ -46,7 +46,7 @@ fn mount(device: &LoopDevice, volume: &Volume, name: &str) -> Mount {
 }
 
 /// Whether a program that makes a file system, or mounts one, gets the device.
-fn is_free(device: &Path) -> bool {
+pub(crate) fn is_free(device: &Path) -> bool {
     let flags = OFlags::EXCL.bits().cast_signed();
     OpenOptions::new().read(true).custom_flags(flags).open(device).is_ok()
 }

@@ -120,7 +120,8 @@ pub(crate) fn open_alone(path: &Path, create: bool) -> Result<File, Failure> {
     if number(path).is_some() {
         options.custom_flags(OFlags::EXCL.bits().cast_signed());
     } else {
-        options.create_new(create);
+        // A user who can read the file has all its data and the cluster key, and can lock it.
+        options.create_new(create).mode(0o600);
     }
     let file = when_free(path, "open", Errno::BUSY, || options.open(path))?;
     // Closed and opened again it would be looked at again.

@@ -171,7 +171,7 @@ fn say(what: &str) {
 fn take_slot(options: &Options, volume: &Super) -> io::Result<Option<SlotLock>> {
     let until = BootClock.now().plus(SLOT_PATIENCE);
     loop {
-        let lock = SlotLock::take(volume, options.slot)?;
+        let lock = SlotLock::take(&options.device, volume, options.slot)?;
         if lock.is_some() || !options.attached || BootClock.now() >= until {
             return Ok(lock);
         }

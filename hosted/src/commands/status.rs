@@ -28,7 +28,7 @@ use outrider_core::quorum::Leader;
 use outrider_hosted::host::{self, show_id};
 use rustix::event::Timespec;
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use verdict::{Picture, judge, unserved};
 use voters::Standing;
@@ -148,7 +148,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         "trouble": answer.as_ref().err(),
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
-        "slots_here": slots_here(&found)?,
+        "slots_here": slots_here(&target.device, &found)?,
         "journals": journals.iter().map(Journal::summary).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
@@ -158,9 +158,9 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
 }
 
 /// The slots whose servers run on this host as processes, those of mounts included.
-fn slots_here(volume: &Super) -> Result<Vec<u8>, Failure> {
+fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
     let configured = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
-    let held = host::slots_held(volume, configured);
+    let held = host::slots_held(device, volume, configured);
     let held = held.map_err(|error| Failure::new(format!("cannot list sockets: {error}")))?;
     Ok(held.into_iter().map(Slot::number).collect())
 }

@@ -153,7 +153,7 @@ impl Locks {
                 let name = path.display();
                 Failure::new(format!("slot {slot} of {name} is in use on this host; stop it first"))
             };
-            slots.push(SlotLock::take(volume, slot).map_err(failed)?.ok_or_else(in_use)?);
+            slots.push(SlotLock::take(path, volume, slot).map_err(failed)?.ok_or_else(in_use)?);
             match lock_in_file(path, slot).map_err(failed)? {
                 FileLock::InUse => return Err(in_use()),
                 lock @ (FileLock::Held(_) | FileLock::Unproven) => files.push(lock),
