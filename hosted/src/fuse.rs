@@ -63,14 +63,14 @@
 //! # Sizes
 //!
 //! The kernel's idea of a file's end may be old: it is what the last answer said that had
-//! attributes of the file, or what it was [raised](Replies::raise_size) to.
+//! attributes of the file.
 //!
 //! | the kernel goes by it when a program | so |
 //! |---|---|
 //! | appends | the mount places what is appended. The file position after that is still the kernel's: who asks for it (`lseek(fd, 0, SEEK_CUR)`) while another host appends too may be told a smaller number |
 //! | writes with RWF_APPEND to a file that isn't open for appending | the kernel places it, and what another host has appended meanwhile is written over: open the file with O_APPEND |
 //! | writes asynchronously, and fails | it cuts the file back to that size. The mount refuses to, see `mount::failed_writes` |
-//! | copies by sendfile, splice or copy_file_range, or touches a mapping; or reads asynchronously (native AIO, io_uring) past the pages | the mount keeps it right, see `mount::sizes` |
+//! | copies by sendfile, splice or copy_file_range, or touches a mapping; or reads asynchronously (native AIO, io_uring) past the pages | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/sizes.md` |
 //!
 //! What this module deliberately doesn't know: what a request does.
 
@@ -90,7 +90,6 @@ mod hearing;
 mod intake;
 mod mounting;
 mod notify;
-mod size;
 mod spinning;
 mod wire;
 
@@ -99,10 +98,9 @@ pub use buffer::Buffer;
 pub use caller::{Ids, Reach, has_fatal_signal, is_dying, is_member, is_truncating, reach};
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
-pub use hearing::{have_cut, have_heard, have_run, held_up_cutters, is_stuck};
+pub use hearing::{have_heard, have_run};
 pub use mounting::{Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
-pub use size::Descriptor;
 
 /// Who executes requests.
 pub trait Filesystem: Send + Sync + 'static {

@@ -27,8 +27,7 @@
 //!
 //! The queue's, then the core's. All others (what is pending, free memory, jobs of the movers) are
 //! held for a push or a pop, with no other taken meanwhile.
-//! In `beliefs` that of the notes comes before that of the recalls; and that of the watch
-//! before that of the pages.
+//! In `beliefs` that of the notes comes before that of the recalls.
 //!
 //! # What a mount tells of itself
 //!
@@ -59,9 +58,7 @@ mod options;
 mod pages;
 mod queries;
 mod report;
-mod sizes;
 mod streams;
-mod watch;
 
 pub use self::core::{Core, CoreHandle};
 pub use data::DataDevice;

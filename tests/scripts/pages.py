@@ -1,10 +1,11 @@
 """What kernels keep of files, while two hosts use them: pages.py MOUNT MOUNT SECONDS CASE...
 
-SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need mounts that read
-through pages.
+SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need -o pagecache on the
+second mount, and "strict" needs default options.
 """
 
 import ctypes
+import fcntl
 import mmap
 import os
 import platform
@@ -60,12 +61,39 @@ def race(*jobs):
     assert not any(ends), ends
 
 
+def reads():
+    """How many READ requests the second mount has received."""
+    lines = os.getxattr(HOSTS[1], "outrider.counters").decode().splitlines()
+    return int(dict(line.split() for line in lines)["fuse.read"])
+
+
+def strict():
+    """The page cache serves read(2) of immutable files only, until another host changes them."""
+    paths = make("strict", b"first")
+
+    def set_immutable(is_set):
+        set_flags, immutable = 0x40086602, 0x10
+        with open(paths[0]) as file:
+            fcntl.ioctl(file, set_flags, struct.pack("l", immutable * is_set))
+
+    def is_cached(fd):
+        os.pread(fd, 9, 0)
+        before = reads()
+        return os.pread(fd, 9, 0) == b"first" and reads() == before
+
+    mutable = os.open(paths[1], os.O_RDONLY)
+    assert not is_cached(mutable)
+    set_immutable(True)
+    immutable = os.open(paths[1], os.O_RDONLY)
+    # The kernel may reclaim the page at any time.
+    assert any(is_cached(immutable) for _ in range(9))
+    set_immutable(False)
+    os.write(os.open(paths[0], os.O_WRONLY), b"second")
+    assert os.pread(immutable, 9, 0) == os.pread(mutable, 9, 0) == b"second"
+
+
 def kept():
     """A file is read from the mount once, until it changes; also if size and time stay."""
-
-    def reads():
-        lines = os.getxattr(HOSTS[1], "outrider.counters").decode().splitlines()
-        return dict(line.split() for line in lines)["fuse.read"]
 
     def is_spared(size, readings):
         path = make("spared", b"")[1]
@@ -75,7 +103,7 @@ def kept():
         return counts[-2] == counts[-1]
 
     # A kernel may give pages up whenever it likes, and some do so although they have memory.
-    for size, readings in [(5, 2), (17 << 20, 3)]:
+    for size, readings in [(5, 2), (17 << 20, 2)]:
         assert any(is_spared(size, readings) for _ in range(9)), size
     paths = make("kept", b"first")
     assert content(paths[1]) == b"first"
@@ -131,7 +159,7 @@ def asynchronous():
 
 
 def grown():
-    """Calls that never ask for the size reach what another host has appended."""
+    """Calls that use the cached size may end early until fstat, but return no wrong bytes."""
     room, (out, into) = ctypes.create_string_buffer(PAGE), os.pipe()
     copy = os.open(f"{HOSTS[1]}/copy", os.O_RDWR | os.O_CREAT)
 
@@ -148,15 +176,13 @@ def grown():
         for way in ways:
             paths = make("grown", b"old")
             writer, reader = os.open(paths[0], os.O_WRONLY), os.open(paths[1], access)
-            # At once if anything has been read since.
+            assert way(reader, 0) == b"old"
             os.pwrite(writer, b"new", 3)
-            assert way(reader, 0)[:3] == b"old" and way(reader, 3) == b"new"
-            # And soon if not.
-            os.pwrite(writer, b"end", 6)
-            end = time.monotonic() + 20
-            while not (more := way(reader, 6)) and time.monotonic() < end:
-                time.sleep(0.01)
-            assert more == b"end"
+            assert way(reader, 0) in (b"old", b"oldnew")
+            os.fstat(reader)
+            assert way(reader, 0) == b"oldnew"
+            os.ftruncate(writer, 2)
+            assert way(reader, 0) == b"ol"
             os.close(reader)
 
 

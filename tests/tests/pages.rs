@@ -41,7 +41,12 @@ fn maps_shared() -> bool {
 
 #[test]
 fn pages_are_kept_until_anybody_writes() {
-    are_right(["pagecache", "cache"], &["kept", "copied", "asynchronous"]);
+    are_right(["cache", "pagecache"], &["kept", "copied", "asynchronous", "grown"]);
+}
+
+#[test]
+fn page_cache_serves_only_immutable_files_by_default() {
+    are_right(["cache", "cache"], &["strict"]);
 }
 
 #[test]

@@ -93,7 +93,7 @@ pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
 pub use transfer::{Direction, Place, STRETCHES_MAX, Stretch, Transfer};
-pub use valid::{Rights, Seen, Valid};
+pub use valid::{Seen, Valid};
 
 /// Bytes of lent memory that are enough for any [`Op::Readlink`] and [`Op::Symlink`].
 pub const TARGET_BYTES_MAX: usize = SYMLINK_BYTES_MAX as usize;

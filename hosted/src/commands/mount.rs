@@ -74,8 +74,6 @@ use voter::{Settings, Stand, Voter};
 
 /// How long the first welcome is waited for, unless an option says so.
 const WELCOME: Duration = Duration::from_secs(60);
-/// A longer file is read past the kernel's pages the first time.
-const LARGE_BYTES: u64 = 16 << 20;
 /// How often servers are told what people call the mount: its host's clock may have been set.
 const INTRODUCED: Duration = Duration::from_secs(60);
 /// How long a mount that has failed may take to tell the servers that it is gone.
@@ -102,8 +100,10 @@ const VALID_PART: u32 = 3;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// nocache, to have the kernel ask each time, not remember until another host changes something;
-/// pagecache, to have the kernel keep large files the first time they are read, as it does others;
-/// nopagecache, to have each read come to the mount;
+/// pagecache, to serve read(2) of all read-only opens from the kernel's page cache. This is faster
+/// for data that is read often, but a read that races with a change of the file's size can end
+/// early or return zeros. By default only snapshots, immutable files and programs are cached;
+/// nopagecache, to cache not even those;
 /// idmap, to let containers mount it again with other owners (Linux 6.12);
 /// remount, to change ro, nodev, nosuid and noexec of what is mounted there;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
@@ -715,7 +715,7 @@ fn attach(
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
         idmap: parsed.idmap,
-        large_bytes: if parsed.page_cache.is_some() { u64::MAX } else { LARGE_BYTES },
+        caches_mutable_files: parsed.page_cache == Some(true) || parsed.snapshot,
         caching: match (parsed.cache, parsed.page_cache.unwrap_or(true)) {
             (false, _) => fuse::Caching::Drops,
             (true, false) => fuse::Caching::Keeps,
@@ -752,8 +752,13 @@ fn attend(
 ) -> io::Result<()> {
     if !mount.maps_shared() {
         tell(
-            "this kernel can't map files of the mount shared, which some databases need; Linux 6.6 \
-             and later can",
+            "mmap with MAP_SHARED fails on this kernel, and some databases need it: use Linux 6.16 \
+             or later, or -o pagecache for read-only mappings",
+        );
+    } else if mount.replies().writes_copies() {
+        tell(
+            "before Linux 6.16, late write-back of a shared writable mapping can overwrite another \
+             host's change to the same page: do not write to a file that another host maps writable",
         );
     }
     let mount = Arc::new(mount);

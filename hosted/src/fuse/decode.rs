@@ -60,8 +60,6 @@ pub(super) enum Form {
     Plain,
     /// Data that a program wants from the device itself: O_DIRECT.
     Direct,
-    /// That of a write, which the kernel takes to begin here, also if it appends.
-    Written(u64),
     /// A list of directory entries.
     Entries,
     /// Attributes, with the time when the file was made.
@@ -88,12 +86,7 @@ impl Form {
     pub(super) fn closed_aloud(self) -> Form {
         match self {
             Form::File { direct, caching, .. } => Form::File { writes: true, direct, caching },
-            Form::Plain
-            | Form::Direct
-            | Form::Written(_)
-            | Form::Entries
-            | Form::Birth
-            | Form::Ioctl(_) => self,
+            Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
         }
     }
 }
@@ -405,7 +398,7 @@ fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Resul
                 // No FSYNC follows, as it would if the kernel kept the data.
                 sync: args.flags & open::DATA_SYNC != 0,
             };
-            return Ok(Message::Operation(op, Memory::Landed(landed), Form::Written(args.offset)));
+            return Ok(Message::Operation(op, Memory::Landed(landed), Form::Plain));
         }
         opcode::FLUSH => {
             let args: wire::FlushIn = parts.record()?;

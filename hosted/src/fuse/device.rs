@@ -43,13 +43,11 @@ const READERS: usize = 4;
 #[derive(Debug)]
 pub(super) struct Device {
     pub(super) fd: OwnedFd,
-    /// The minor number of the mount's files.
-    pub(super) number: u32,
     in_flight: Mutex<BTreeMap<u64, Form>>,
     /// The kernel can be told that a name has expired.
     pub(super) expires: AtomicBool,
     caching: Caching,
-    large_bytes: u64,
+    caches_mutable_files: bool,
     /// The connection was ended while something was mounted.
     aborted: AtomicBool,
     /// The kernel writes copies of pages back, and drops the pages without waiting for that.
@@ -135,10 +133,10 @@ impl Replies {
         self.0.caching
     }
 
-    /// Whether a file has more than [`Options::large_bytes`].
+    /// [`Options::caches_mutable_files`].
     #[must_use]
-    pub fn is_large(&self, size: u64) -> bool {
-        size > self.0.large_bytes
+    pub fn caches_mutable_files(&self) -> bool {
+        self.0.caches_mutable_files
     }
 
     /// Says, before its answer, what the file that a request opens does with pages. Else it
@@ -162,13 +160,6 @@ impl Replies {
     #[must_use]
     pub fn is_ioctl(&self, id: RequestId) -> bool {
         matches!(self.0.in_flight().get(&id.0), Some(Form::Ioctl(_)))
-    }
-
-    /// Where the kernel takes a write to begin. An append goes to the file's true end instead.
-    #[must_use]
-    pub fn written_at(&self, id: RequestId) -> Option<u64> {
-        let Some(&Form::Written(at)) = self.0.in_flight().get(&id.0) else { return None };
-        Some(at)
     }
 
     /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
@@ -232,11 +223,10 @@ impl Mount {
         let (fd, point) = mounting::attach(at, options)?;
         let device = Arc::new(Device {
             fd,
-            number: point.number(),
             in_flight: Mutex::default(),
             expires: AtomicBool::new(false),
             caching: options.caching,
-            large_bytes: options.large_bytes,
+            caches_mutable_files: options.caches_mutable_files,
             aborted: AtomicBool::new(false),
             writes_copies: AtomicBool::new(false),
             intake,

@@ -46,12 +46,7 @@ pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body
             Form::Entries => {
                 EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
             }
-            Form::Plain
-            | Form::Direct
-            | Form::Written(_)
-            | Form::Birth
-            | Form::Ioctl(_)
-            | Form::File { .. } => {
+            Form::Plain | Form::Direct | Form::Birth | Form::Ioctl(_) | Form::File { .. } => {
                 body.extend(lent);
             }
         },
@@ -156,12 +151,7 @@ fn opened(handle: Handle, form: Form) -> OpenOut {
             // Whoever has written nothing has no error of a write to be told.
             pages | if writes { 0 } else { wire::FOPEN_NOFLUSH }
         }
-        Form::Plain
-        | Form::Direct
-        | Form::Written(_)
-        | Form::Entries
-        | Form::Birth
-        | Form::Ioctl(_) => 0,
+        Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }
 }

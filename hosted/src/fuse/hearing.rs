@@ -71,11 +71,6 @@ fn has_entered(stack: &str) -> bool {
     is_elsewhere(stack) || (drops && !has_any(stack, &names))
 }
 
-/// Whether it neither enters attributes nor drops pages.
-fn has_cut(stack: &str) -> bool {
-    !has_any(stack, &["iget", "change_attributes", "truncate_pagecache", "_inode_pages"])
-}
-
 /// It is on its way while it can run; with a `sight` also while no signal wakes it.
 fn hearing(pid: u32, sight: Option<Sight>, ran_before: Option<u64>) -> Hearing {
     let ended = || if has_ended(pid) { Hearing::Over } else { Hearing::Unknown };
@@ -98,27 +93,6 @@ pub fn have_heard(pids: impl IntoIterator<Item = u32>) -> bool {
     // An answer makes it runnable. If it isn't any more, it has run; and on the way it may wait for
     // nothing but pages, which no signal disturbs.
     await_threads(pids, Some(has_entered), drop)
-}
-
-/// The same, and until they have dropped the pages that don't fit what they have heard.
-pub fn have_cut(pids: impl IntoIterator<Item = u32>) {
-    await_threads(pids, Some(has_cut), drop);
-}
-
-/// Whether the thread waits where no signal wakes it.
-#[must_use]
-pub fn is_stuck(pid: u32) -> bool {
-    state(pid) == Some(b'D')
-}
-
-/// Waits until threads have run, and gives those that may have come to wait for such a page. One
-/// that has got it a moment later has still to clear it.
-#[must_use]
-pub fn held_up_cutters(pids: impl IntoIterator<Item = u32>) -> Vec<u32> {
-    let mut stuck = Vec::new();
-    await_threads(pids, None, |pid| stuck.push(pid));
-    stuck.retain(|pid| !waits_elsewhere(*pid, has_cut));
-    stuck
 }
 
 /// Waits until threads have slept, or run for a while, as far as that can be seen.
@@ -171,7 +145,7 @@ fn time_run(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::{has_cut, has_entered, is_elsewhere, is_whole};
+    use super::{has_entered, is_elsewhere, is_whole};
 
     #[test]
     fn who_waits_for_a_directory_has_no_answer_in_his_hands() {
@@ -188,6 +162,5 @@ mod tests {
         assert!(drops("fuse_do_getattr") && drops("fuse_open") && drops("fuse_direct_io"));
         assert!(!drops("fuse_dentry_revalidate") && !drops("fuse_iget") && !drops("fuse_readdir"));
         assert!(!has_entered("fuse_do_getattr+0x1\n"));
-        assert!(has_cut("fuse_flush+0x1\n") && !has_cut("invalidate_inode_pages2+0x1\n"));
     }
 }

@@ -49,8 +49,8 @@ pub struct Options {
     pub idmap: bool,
     /// What files do with pages that are open only for reading.
     pub caching: Caching,
-    /// A longer file is read through pages only if that has paid off, or may.
-    pub large_bytes: u64,
+    /// [`Caching::Reads`] applies also to files that are neither immutable nor opened to be run.
+    pub caches_mutable_files: bool,
 }
 
 impl Default for Options {
@@ -66,7 +66,7 @@ impl Default for Options {
             acls: false,
             idmap: false,
             caching: Caching::Drops,
-            large_bytes: u64::MAX,
+            caches_mutable_files: false,
         }
     }
 }

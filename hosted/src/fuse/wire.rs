@@ -104,7 +104,6 @@ wire! {
 
     InvalInodeOut [24] { ino: u64, off: i64, len: i64 }
     InvalEntryOut [16] { parent: u64, namelen: u32, flags: u32 }
-    StoreOut [24] { ino: u64, offset: u64, size: u32, padding: u32 }
     DeleteOut [24] { parent: u64, child: u64, namelen: u32, padding: u32 }
 }
 
@@ -157,7 +156,6 @@ pub(super) mod opcode {
 pub(super) mod notify {
     pub(crate) const INVAL_INODE: i32 = 2;
     pub(crate) const INVAL_ENTRY: i32 = 3;
-    pub(crate) const STORE: i32 = 4;
     pub(crate) const DELETE: i32 = 6;
     pub(crate) const RESEND: i32 = 7;
     pub(crate) const INC_EPOCH: i32 = 8;

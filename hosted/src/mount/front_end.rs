@@ -13,8 +13,6 @@ use super::movers::{Leave, Movers};
 use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Tally};
-use super::sizes::Sizes;
-use super::watch::Watch;
 use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_dying, is_member};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
@@ -27,7 +25,6 @@ use outrider_core::format::Ino;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_hal::Instant;
 use paging::Paging;
-use sizing::Sizing;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +33,6 @@ use std::thread::JoinHandle;
 
 mod owners;
 mod paging;
-mod sizing;
 mod telling;
 mod transfers;
 
@@ -59,7 +55,6 @@ struct Pending {
     /// Where it changes names.
     dirs: [Option<Ino>; 2],
     paging: Paging,
-    sizing: Sizing,
     signal: Signal,
     /// As what it is counted, if it is.
     counted: Option<Counted>,
@@ -68,17 +63,8 @@ struct Pending {
 impl Pending {
     /// Of a request that has nothing to do with what the kernel keeps.
     fn new(pid: u32, what: What, counted: Option<Counted>) -> Pending {
-        let (subject, paging, sizing) = (Subject::None, Paging::None, Sizing::None);
-        Pending {
-            pid,
-            what,
-            subject,
-            dirs: [None; 2],
-            paging,
-            sizing,
-            signal: Signal::None,
-            counted,
-        }
+        let (subject, paging) = (Subject::None, Paging::None);
+        Pending { pid, what, subject, dirs: [None; 2], paging, signal: Signal::None, counted }
     }
 }
 
@@ -171,8 +157,6 @@ pub struct FrontEnd<H: CoreHandle> {
     failed_writes: FailedWrites,
     beliefs: Beliefs,
     pages: Mutex<Pages>,
-    sizes: Mutex<Sizes<Ended>>,
-    watch: Watch,
     droppers: Crew,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Requests end with an error instead of waiting.
@@ -210,8 +194,6 @@ impl<H: CoreHandle> FrontEnd<H> {
             failed_writes: FailedWrites::default(),
             beliefs: Beliefs::default(),
             pages: Mutex::default(),
-            sizes: Mutex::new(Sizes::new()),
-            watch: Watch::default(),
             droppers,
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
@@ -243,7 +225,6 @@ impl<H: CoreHandle> FrontEnd<H> {
                 this.withdraw_transfers();
             }
         })?;
-        front_end.spawn("watch".to_owned(), Self::keep_watch)?;
         Ok(front_end)
     }
 
@@ -271,7 +252,6 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.movers.close();
         self.interrupts.close();
         self.beliefs.close();
-        self.watch.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
             // A thread that panicked has been reported by the panic itself.
             let _ = thread.join();
@@ -373,9 +353,6 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Takes what the core wants the kernel to forget. Doesn't wait.
     pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
         for recall in recalls {
-            if recall.pages.is_some_and(|kept| !kept.reads()) {
-                self.watch.lose(recall.name);
-            }
             match recall.pages.map(|kept| locked(&self.pages).recall(recall, kept)) {
                 Some(next) => self.hand_on(next),
                 None => self.beliefs.recall(recall),
@@ -482,22 +459,15 @@ impl<H: CoreHandle> FrontEnd<H> {
         let (pid, mut subject) = (request.caller.pid, Subject::of(&request.op));
         if let Op::Release { ino, handle } = request.op {
             let access = locked(&self.pages).close(ino, handle);
-            if access.is_some() {
-                locked(&self.sizes).close(ino);
-            }
             if access.is_some_and(|access| access.writes()) {
                 subject = Subject::Close(ino);
             }
-        } else if let Op::Getattr { ino } = request.op {
-            locked(&self.pages).note_reader(ino, pid);
         }
         self.beliefs.begin(&subject);
-        let (paging, sizing) = (Paging::of(&request.op), Sizing::of(&request.op));
+        let paging = Paging::of(&request.op);
         let dirs = request.op.changed_dirs();
-        locked(&self.pending).insert(
-            id,
-            Pending { subject, dirs, paging, sizing, ..Pending::new(pid, what, counted) },
-        );
+        locked(&self.pending)
+            .insert(id, Pending { subject, dirs, paging, ..Pending::new(pid, what, counted) });
         if let Paging::WritesBack(ino) = paging
             && self.replies.get().is_some_and(Replies::writes_copies)
             && locked(&self.pages).is_late(&request.op)
@@ -564,7 +534,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             return self.begin_as(id, request, what, pending.counted);
         }
         match pending {
-            Some(pending) => self.answer_sized(Ended { id, pending, result, lent, valid }),
+            Some(pending) => self.answer(Ended { id, pending, result, lent, valid }),
             None => lent.into_iter().for_each(|lent| self.give(lent.buf)),
         }
     }
@@ -575,8 +545,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             self.tally.note_answer(counted);
         }
         if let Some(replies) = self.replies.get() {
-            let next =
-                self.note_paging(replies, (id, pending.pid), pending.paging, &result, valid.seen);
+            let next = self.note_paging(replies, id, pending.paging, &result, valid.seen);
             self.reply(replies, id, result, lent.as_ref(), pending, valid);
             // Each would end below this call, and let the next go.
             next.into_iter().for_each(|next| self.hand_on(next));
@@ -791,9 +760,6 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
     }
 
     fn handle_interrupt(&self, id: RequestId) -> bool {
-        if locked(&self.sizes).held().any(|ended| ended.id == id) {
-            return true;
-        }
         let (pid, locks) = match locked(&self.pending).get_mut(&id) {
             Some(pending) => {
                 pending.signal = Signal::Came;

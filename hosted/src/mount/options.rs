@@ -56,8 +56,8 @@ pub struct MountOptions {
     pub witness: bool,
     /// The kernel goes by names and attributes without asking for them each time.
     pub cache: bool,
-    /// With that, files that are open only for reading are read through its pages: all, or none.
-    /// If this isn't said, large ones when they are read again.
+    /// With `cache`, whether the page cache serves all read-only opens or none. By default it
+    /// serves snapshots, immutable files and programs.
     pub page_cache: Option<bool>,
     /// It can be mounted again with other owners, as containers have it.
     pub idmap: bool,

@@ -19,8 +19,6 @@
 //! * The kernel locks a page that it asks for, and dropping that page waits for the answer, which
 //!   may wait for the dropping. So a dropping leaves out what is asked for and can't be read before
 //!   its end. When more is asked for, another attempt is made: the first to get through counts.
-//! * A reader looks at a file's size after he has found its last page, which ends in zeros. So when
-//!   that page is dropped, those who are known to read the file run on before it may grow.
 //!
 //! What this module deliberately doesn't know: threads, the kernel, the core.
 
@@ -28,21 +26,17 @@ use crate::fuse::{Buffer, Caching};
 use noted::Noted;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
+use outrider_core::lock::Mode;
 use outrider_core::lock::client::beliefs::Recall;
-use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
-use passes::Passes;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 mod noted;
-mod passes;
 #[cfg(test)]
 mod tests;
 
 /// All bytes that a file can have.
 const ALL: Range<u64> = 0..u64::MAX;
-/// Threads that are remembered as readers of one file.
-const READERS_MAX: usize = 32;
 
 /// What is to be done.
 #[derive(Debug)]
@@ -118,7 +112,6 @@ struct File {
     /// How many of them write; and read, too.
     writing: usize,
     storing: usize,
-    readers: VecDeque<u32>,
     /// Where pages may have zeros that are not the file's: anywhere, if they were read before it
     /// was opened.
     padding: Option<Range<u64>>,
@@ -138,20 +131,12 @@ impl File {
             self.padding = Some(before.start.min(zeros.start)..before.end.max(zeros.end));
         }
     }
-
-    fn note_reader(&mut self, pid: u32) {
-        if pid != 0 && !self.readers.contains(&pid) {
-            self.readers.truncate(READERS_MAX - 1);
-            self.readers.push_front(pid);
-        }
-    }
 }
 
 /// The pages of one kernel.
 #[derive(Debug, Default)]
 pub(super) struct Pages {
     noted: Noted,
-    passes: Passes,
     files: BTreeMap<Ino, File>,
     droppings: BTreeMap<DroppingId, Dropping>,
     droppings_begun: u64,
@@ -159,36 +144,23 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A thread has opened a file, and is about to hear that: what it does with pages, if files
-    /// of this mount do that at `most`. Of one that is `large`, how large.
+    /// of this mount do that at `most`.
     pub(super) fn open(
         &mut self,
         (ino, handle): (Ino, Handle),
         access: OpenAccess,
-        pid: u32,
         most: Caching,
-        large: Option<u64>,
     ) -> Caching {
-        let large = large.filter(|_| access == OpenAccess::Read);
-        let is_worth = large.is_none_or(|size| self.passes.open(ino, size));
         let file = self.file(ino);
         let caching = if most == Caching::Drops || may_store(access) {
             Caching::Drops
         } else if access.writes() || file.writing > 0 {
-            Caching::Keeps
-        } else if access == OpenAccess::Execute {
-            // It is mapped anyway, and mapping a file that reads past its pages drops them.
-            Caching::Reads
-        } else if !is_worth || pid == 0 {
-            // The size can't be kept right for who can't be seen.
             Caching::Keeps
         } else {
             most
         };
         file.handles.insert(handle, access);
         file.counts(access).for_each(|count| *count += 1);
-        if caching == Caching::Reads {
-            file.note_reader(pid);
-        }
         caching
     }
 
@@ -199,31 +171,6 @@ impl Pages {
         file.counts(access).for_each(|count| *count -= 1);
         self.tidy(ino);
         Some(access)
-    }
-
-    /// A thread asks for the attributes of a file, as it does before it reads pages.
-    pub(super) fn note_reader(&mut self, ino: Ino, pid: u32) {
-        if let Some(file) = self.files.get_mut(&ino).filter(|at| at.handles.len() > at.writing) {
-            file.note_reader(pid);
-        }
-    }
-
-    /// The threads that are known to read its pages.
-    pub(super) fn readers(&self, ino: Ino) -> Vec<u32> {
-        self.files.get(&ino).map(|file| file.readers.clone().into()).unwrap_or_default()
-    }
-
-    /// The files under a lock that are open for reading.
-    pub(super) fn readable_under(&self, name: &LockName) -> Vec<Ino> {
-        let Scope::Group(first) = name.scope() else { return Vec::new() };
-        let open = self.files.range(first..Ino(first.0 + GROUP_KEYS)).map(|(ino, _)| *ino);
-        open.filter(|ino| self.readable_by(*ino).is_some()).collect()
-    }
-
-    /// A handle by which the file can be read.
-    pub(super) fn readable_by(&self, ino: Ino) -> Option<Handle> {
-        let mut handles = self.files.get(&ino)?.handles.iter();
-        handles.find(|(_, at)| **at == OpenAccess::Read || may_store(**at)).map(|(at, _)| *at)
     }
 
     /// The file in whose line such a request must stand.
@@ -246,7 +193,6 @@ impl Pages {
         let (act, range) = match &mut request.op {
             Op::ReadPages { at, len, stores, .. } => {
                 *stores = file.storing > 0;
-                file.note_reader(request.caller.pid);
                 (Act::Asks { stores: *stores }, whole_pages(*at, *len))
             }
             Op::Write { at: WriteAt::Offset(at), len, .. } if file.padding != Some(ALL) => {
@@ -284,11 +230,6 @@ impl Pages {
         }
     }
 
-    /// So many bytes were read past the pages.
-    pub(super) fn count_read(&mut self, ino: Ino, bytes: u32) {
-        self.passes.count(ino, bytes, false);
-    }
-
     /// It is being answered, with so many bytes if with any.
     pub(super) fn leave(&mut self, ino: Ino, id: RequestId, bytes: Option<u32>) -> Vec<Next> {
         let file = self.file(ino);
@@ -297,7 +238,6 @@ impl Pages {
             && let Some(bytes) = bytes
         {
             file.pad(range.start + u64::from(bytes)..range.end);
-            self.passes.count(ino, bytes, true);
         }
         let next = self.advance(ino);
         self.tidy(ino);
@@ -337,15 +277,6 @@ impl Pages {
         let asked = file.line.iter().filter(waits).map(|entry| entry.range.clone());
         attempt.ranges = without(range, asked.collect());
         Some(attempt)
-    }
-
-    /// Threads that must run on when an attempt at this file has dropped its pages.
-    pub(super) fn awaited(&self, id: DroppingId, ino: Ino) -> Vec<u32> {
-        let padding = self.files.get(&ino).and_then(|file| file.padding.as_ref());
-        match padding.zip(self.droppings.get(&id)) {
-            Some((padding, dropping)) if meet(padding, &dropping.range) => self.readers(ino),
-            _ => Vec::new(),
-        }
     }
 
     /// Whether no attempt at this file has got through yet.

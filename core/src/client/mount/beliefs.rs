@@ -199,6 +199,6 @@ impl Mount<'_> {
         };
         let attributes = if body.has_awaited_lock { Duration::ZERO } else { attributes };
         let names = if names > BRIEF { names } else { Duration::ZERO };
-        Valid { names, attributes, recalled, order: self.counters.runs, seen: body.task.seen() }
+        Valid { names, attributes, recalled, seen: body.task.seen() }
     }
 }

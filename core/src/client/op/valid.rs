@@ -19,8 +19,6 @@ pub struct Valid {
     /// [`Recall::number`](crate::lock::client::beliefs::Recall). None if it was made under no
     /// lock.
     pub recalled: Option<u64>,
-    /// Of two answers, the one with the higher number has seen the later state.
-    pub order: u64,
     /// The file that it has opened or read.
     pub seen: Option<Seen>,
 }
@@ -30,22 +28,13 @@ pub struct Valid {
 pub struct Seen {
     /// Bytes.
     pub size: u64,
-    /// Who may do what.
-    pub rights: Rights,
+    /// It had the immutable flag.
+    pub immutable: bool,
 }
-
-/// Permissions, owner and group.
-pub type Rights = (u16, u32, u32);
 
 impl From<&Inode> for Seen {
     fn from(inode: &Inode) -> Seen {
-        Seen { size: inode.size, rights: (inode.permissions, inode.uid, inode.gid) }
-    }
-}
-
-impl From<&Attr> for Seen {
-    fn from(attr: &Attr) -> Seen {
-        Seen { size: attr.size, rights: (attr.permissions, attr.uid, attr.gid) }
+        Seen { size: inode.size, immutable: inode.protection.immutable }
     }
 }
 

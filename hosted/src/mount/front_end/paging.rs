@@ -8,7 +8,6 @@ use crate::fuse::{Caching, Replies, have_run};
 use crate::mount::pages::{Attempt, DroppingId, Next, Pages};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, RequestId, Seen, WriteAt};
 use outrider_core::format::Ino;
-use outrider_core::lock::LockName;
 use std::time::Duration;
 
 /// How long an attempt has before another thread makes one. Pages are asked for in bursts, and each
@@ -53,20 +52,18 @@ impl<H: CoreHandle> FrontEnd<H> {
     pub(super) fn note_paging(
         &self,
         replies: &Replies,
-        (id, pid): (RequestId, u32),
+        id: RequestId,
         paging: Paging,
         result: &Result<Reply, OpError>,
         seen: Option<Seen>,
     ) -> Vec<Next> {
         let open = |file: (Ino, _), access| {
-            let size = seen.map(|seen| seen.size);
-            // O_DIRECT fills no pages, and has the kernel ask for the size if it could.
-            let large = size.filter(|size| replies.is_large(*size) && !replies.is_direct(id));
-            let caching = locked(&self.pages).open(file, access, pid, replies.caching(), large);
-            replies.open_with(id, caching);
-            if replies.caching() != Caching::Drops {
-                self.watch.add(LockName::inode(file.0));
-            }
+            let is_stable = access == OpenAccess::Execute || seen.is_some_and(|at| at.immutable);
+            let most = match replies.caching() {
+                Caching::Reads if !is_stable && !replies.caches_mutable_files() => Caching::Keeps,
+                most => most,
+            };
+            replies.open_with(id, locked(&self.pages).open(file, access, most));
             Vec::new()
         };
         match (paging, result) {
@@ -80,10 +77,6 @@ impl<H: CoreHandle> FrontEnd<H> {
                 locked(&self.pages).leave(ino, id, Some(*bytes))
             }
             (Paging::InLine(ino), _) => locked(&self.pages).leave(ino, id, None),
-            (Paging::ReadsPast(ino), Ok(Reply::Count(bytes))) if !replies.is_direct(id) => {
-                locked(&self.pages).count_read(ino, *bytes);
-                Vec::new()
-            }
             (
                 Paging::None | Paging::Opens(..) | Paging::ReadsPast(_) | Paging::WritesBack(_),
                 _,
@@ -137,8 +130,6 @@ impl<H: CoreHandle> FrontEnd<H> {
         if stored && replies.writes_copies() {
             self.await_copies(replies, ino);
         }
-        let readers = locked(&self.pages).awaited(id, ino);
-        have_run(readers);
         locked(&self.pages).dropped(id, ino)
     }
 

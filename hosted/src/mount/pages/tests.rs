@@ -14,7 +14,7 @@ const READER: u32 = 77;
 const PIECE: u64 = 1 << 16;
 
 fn open(pages: &mut Pages, handle: u64, access: OpenAccess) -> Caching {
-    pages.open((FILE, Handle(handle)), access, READER, Caching::Reads, None)
+    pages.open((FILE, Handle(handle)), access, Caching::Reads)
 }
 
 fn enter(pages: &mut Pages, id: u64, op: Op) -> Vec<Next> {
@@ -72,7 +72,6 @@ fn no_page_is_there_while_it_is_written_past() {
     assert!(enter(pages, 2, write).is_empty() && ask(pages, 3, 0).is_empty());
     assert!(matches!(ask(pages, 4, 1)[..], [Next::Submit(RequestId(4), _)]), "other pages");
     let id = attempted(&answer(pages, 1));
-    assert_eq!(pages.awaited(id, FILE), [READER], "it is the last page");
     assert!(matches!(pages.dropped(id, FILE), Some(Next::Submit(RequestId(2), _))));
     assert!(matches!(answer(pages, 2)[..], [Next::Submit(RequestId(3), _)]));
 }

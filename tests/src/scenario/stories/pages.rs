@@ -58,7 +58,7 @@ pub(super) fn told_and_paging() -> Result<(), Violation> {
     let mapper: &Platform = world.guest(MAPPER).expect("it runs");
     let [before, after] = [before, after].map(|call| mapper.valid(call));
     let sizes = [before, after].map(|valid| valid.seen.map(|seen| seen.size));
-    let is_right = sizes == [Some(3), Some(6)] && before.order < after.order;
+    let is_right = sizes == [Some(3), Some(6)];
     require(world, is_right, "pages came with the wrong size")
 }
 
