@@ -187,6 +187,20 @@ mutants! {
     StaleNotAnswered,
     /// Who was turned back for that comes again before they are.
     RepeatedInRecall,
+    /// A CREATE that finds its name taken opens the file as if the kernel had checked it.
+    CreateOpensUnchecked,
+    /// A repeated CREATE that finds its name taken opens the file without checking access to it.
+    CreateRetryUnchecked,
+    /// The sticky bit is checked by the kernel alone.
+    StickyLeftToKernel,
+    /// Write access to a directory that gets another parent is checked by the kernel alone.
+    ReparentLeftToKernel,
+    /// Access to a directory whose entries change is checked by the kernel alone.
+    DirectoryLeftToKernel,
+    /// The kernel's check counts as current although the lock was given back and granted again.
+    BarrierOutlivesLock,
+    /// A caller with unknown credentials may remove or move an inode that the kernel never saw.
+    UnknownCallerTrusted,
     /// What a reader has had pinned is used again as if it were not.
     PinIgnored,
     /// A leader goes on from the newest root it finds, whatever was confirmed.

@@ -83,6 +83,7 @@ mod abandoned;
 mod buffer;
 mod caller;
 mod chattr;
+mod credentials;
 mod decode;
 mod device;
 mod encode;
@@ -95,7 +96,8 @@ mod wire;
 
 pub use abandoned::{Connection, Spare};
 pub use buffer::Buffer;
-pub use caller::{Ids, Reach, has_fatal_signal, is_dying, is_member, is_truncating, reach};
+pub use caller::{has_fatal_signal, is_dying, is_truncating};
+pub use credentials::verdict;
 pub use decode::Caching;
 pub use device::{Delivery, Mount, Replies};
 pub use hearing::{have_heard, have_run};

@@ -5,7 +5,7 @@
 //!   kernel -> readers -> FrontEnd -- [ queue ] -- lend memory, submit, step --> core (locked)
 //!                                                                                |
 //!   kernel <-- reply <-- FrontEnd <----------------- Done -----------------------+
-//!                           |   <--------------- AskMember --> /proc ------------+
+//!                           |   <--------------- Ask --------> /proc ------------+
 //!                           +-- movers <-------- Transfer -----------------------+
 //!                                 pread, pwrite, then Transferred
 //! ```
@@ -67,7 +67,7 @@ pub use latency::{RANGES, range_end};
 pub use memory::Piece;
 pub use movers::Leave;
 pub use options::{MountOptions, NoServer, OptionError, metrics_address};
-pub use queries::{STAT_XATTR, feed_name, path_xattr, walk_xattr};
+pub use queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
 pub use report::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, Facts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
     READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR,

@@ -82,7 +82,7 @@
 //! decision is taken, in the core.
 
 use crate::scenario::stories::{self, Story, journals};
-use crate::scenario::{Scenario, mount, readers, register, server, storm};
+use crate::scenario::{Scenario, mount, permissions, readers, register, server, storm};
 use outrider_core::mutant::Mutant;
 
 /// Where the story of a mistake is told.
@@ -204,6 +204,15 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         }
         Mutant::StaleNotAnswered | Mutant::RepeatedInRecall => {
             (None, Told::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
+        }
+        Mutant::CreateOpensUnchecked
+        | Mutant::CreateRetryUnchecked
+        | Mutant::StickyLeftToKernel
+        | Mutant::ReparentLeftToKernel
+        | Mutant::DirectoryLeftToKernel
+        | Mutant::BarrierOutlivesLock
+        | Mutant::UnknownCallerTrusted => {
+            (Some((&permissions::SCENARIO, 40)), Told::Test("permission_mutants_are_caught"))
         }
         Mutant::MovedNameKept => (None, Told::Core("a_name_that_is_moved_takes_its_time_along")),
         Mutant::LostRootIgnored => {

@@ -48,6 +48,7 @@ mod beliefs;
 pub mod calls;
 pub mod history;
 pub mod linear;
+mod permissions;
 pub mod sema;
 #[cfg(test)]
 mod tests;
@@ -109,6 +110,8 @@ struct Running {
     signal: Option<Signal>,
     /// What its calls are part of.
     round: Option<u32>,
+    /// Its call is being repeated after ESTALE.
+    retrying: bool,
 }
 
 /// An inode that the kernel knows.
@@ -577,7 +580,8 @@ impl Kernel {
         while !state.queue.is_empty() && state.rng.chance(Chance(800_000)) {
             let Some(id) = state.queue.pop_front() else { break };
             let Some(request) = state.requests.get_mut(&id) else { continue };
-            let call = platform.call(request.call.clone());
+            let call =
+                platform.call_checked(request.call.clone(), request.pid.map_or(0, |pid| pid.0));
             request.stage = Stage::UnderWay(call);
             if request.interrupted {
                 state.interrupts.push_back(id);
@@ -594,7 +598,13 @@ impl Kernel {
     }
 
     /// Queues a request. What is part of a round is remembered.
-    fn send(&self, pid: Option<Pid>, round: Option<u32>, op: Op, data: Vec<u8>) -> Option<u64> {
+    fn send(
+        &self,
+        (pid, user): (Option<Pid>, &User),
+        round: Option<u32>,
+        op: Op,
+        data: Vec<u8>,
+    ) -> Option<u64> {
         let mut guard = self.0.borrow_mut();
         let state = &mut *guard;
         if state.aborted {
@@ -609,9 +619,8 @@ impl Kernel {
             Op::Readdir { .. } | Op::Readlink { .. } | Op::Getxattr { .. } | Op::Listxattr { .. }
         );
         let room = takes.then_some(LENT_BYTES);
-        let ticket =
-            round.and_then(|round| history.begin(round, state.life, &op, &data, now, room));
-        let call = Call { user: User::ROOT, now, op, data };
+        let call = Call { user: user.clone(), now, op, data };
+        let ticket = round.and_then(|round| history.begin_call(round, state.life, &call, room));
         let stage = Stage::Queued;
         // A signal that has come meets every request up to the end of the call.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);

@@ -16,7 +16,8 @@ use outrider_core::client::fs::{
 };
 use outrider_core::client::items::{self, Generation, ItemCache, Key, Range};
 use outrider_core::client::op::{
-    Caller, Direction, Lent, Op, OpError, Place, Reply, Request, Statfs, Stretch, Transfer,
+    Caller, Direction, Lent, Op, OpError, Place, Question, Reply, Request, Statfs, Stretch,
+    Transfer, Verdict,
 };
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FileKind, Inode, Protection, Time};
@@ -73,7 +74,7 @@ pub enum Outside {
     /// That bytes become zeros on the device.
     Zero(Stretch),
     /// To know whether the caller is in this group.
-    AskMember(u32),
+    Ask(Caller, Question),
 }
 
 /// How a request ended.
@@ -382,10 +383,10 @@ impl<'m> World<'m> {
         }
     }
 
-    /// Somebody outside knows whether the caller is in this group.
-    pub fn told(&mut self, mount: usize, id: u64, gid: u32, member: bool) {
+    /// Somebody outside has answered a question about the caller.
+    pub fn told(&mut self, mount: usize, id: u64, question: Question, verdict: Verdict) {
         if let Some(running) = self.unpark(mount, id) {
-            running.caller.groups.tell(gid, member);
+            running.caller.verdicts.record(question, verdict);
         }
     }
 
@@ -602,8 +603,9 @@ impl<'m> World<'m> {
             Step::Zero(stretch) if self.outside.is_some() => {
                 self.park(at, &mut running, Outside::Zero(stretch));
             }
-            Step::AskMember(gid) if self.outside.is_some() => {
-                self.park(at, &mut running, Outside::AskMember(gid));
+            Step::Ask(question) if self.outside.is_some() => {
+                let ask = Outside::Ask(running.caller.clone(), question);
+                self.park(at, &mut running, ask);
             }
             Step::Transfer(transfer) => {
                 self.transfer(&transfer, &mut running);
@@ -618,9 +620,10 @@ impl<'m> World<'m> {
                 running.task.transferred(true);
                 self.counts.zeroed += 1;
             }
-            Step::AskMember(gid) => {
-                let member = running.groups.contains(&gid);
-                running.caller.groups.tell(gid, member);
+            Step::Ask(question) => {
+                let member =
+                    matches!(question, Question::Member(gid) if running.groups.contains(&gid));
+                running.caller.verdicts.record(question, member.into());
                 self.counts.groups += 1;
             }
         }

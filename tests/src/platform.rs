@@ -20,8 +20,8 @@ use outrider_core::client::mount::{
     Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
 };
 use outrider_core::client::op::{
-    Answer, Caller, Direction, Lent, Op, OpError, Place, Reply, Request, RequestId, Resume,
-    Stretch, Transfer, Valid,
+    Answer, Caller, Direction, Lent, Op, OpError, Place, Question, Reply, Request, RequestId,
+    Resume, Stretch, Transfer, Valid, Verdict,
 };
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::Card;
@@ -65,6 +65,17 @@ pub struct Call {
     pub op: Op,
     /// What comes with it: a symlink's target, an attribute's value, the bytes of a write.
     pub data: Vec<u8>,
+}
+
+/// How much a mount learns of the threads whose calls its kernel has checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Visibility {
+    /// Everything.
+    Full,
+    /// User and group only: the mount has a pid namespace of its own.
+    NoThread,
+    /// The thread only, unless it creates an inode: the mount can be ID-mapped.
+    Mapped,
 }
 
 /// Part of a block to be moved.
@@ -124,6 +135,12 @@ pub struct Platform {
     ids: u64,
     /// Flushes that are still to fail.
     pub flushes_to_fail: u32,
+    /// The threads of calls that a kernel has checked.
+    threads: BTreeMap<u64, u32>,
+    /// What the mount learns of them.
+    pub visibility: Visibility,
+    /// The host's `fs.protected_regular`.
+    pub protected_regular: u8,
 }
 
 impl Platform {
@@ -161,6 +178,9 @@ impl Platform {
             kept: BTreeMap::new(),
             ids: 0,
             flushes_to_fail: 0,
+            threads: BTreeMap::new(),
+            visibility: Visibility::Full,
+            protected_regular: 0,
         })
     }
 
@@ -192,6 +212,26 @@ impl Platform {
         self.ids
     }
 
+    /// Takes a call of this thread that a kernel has checked; returns its number.
+    pub fn call_checked(&mut self, call: Call, pid: u32) -> u64 {
+        let id = self.call(call);
+        self.threads.insert(id, pid);
+        id
+    }
+
+    fn caller(&self, id: u64, call: &Call) -> Caller {
+        let User { uid, gid, .. } = call.user;
+        let Some(pid) = self.threads.get(&id).copied() else { return Caller::new(uid, gid, 1) };
+        let removes = matches!(call.op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. });
+        match self.visibility {
+            Visibility::NoThread => Caller::checked(uid, gid, 0),
+            Visibility::Mapped if removes => {
+                Caller { mapped: true, ..Caller::checked(u32::MAX, u32::MAX, pid) }
+            }
+            Visibility::Full | Visibility::Mapped => Caller::checked(uid, gid, pid),
+        }
+    }
+
     /// Nobody waits for a call any more. It ends soon, in this way or another.
     pub fn interrupt(&mut self, now: Instant, id: u64) {
         match self.waiting.iter().position(|(waiting, _)| *waiting == id) {
@@ -212,7 +252,9 @@ impl Platform {
     /// How a call has ended: once, when it has.
     pub fn take(&mut self, id: u64) -> Option<Result<Done, OpError>> {
         self.valid.remove(&id);
-        self.done.remove(&id)
+        self.done.remove(&id).inspect(|_| {
+            self.threads.remove(&id);
+        })
     }
 
     /// What holds of the answer to a call that has ended and was not taken.
@@ -256,7 +298,7 @@ impl Platform {
                 buf[..len].copy_from_slice(&call.data[..len]);
                 Lent { buf, len }
             });
-            let caller = Caller::new(call.user.uid, call.user.gid, 1);
+            let caller = self.caller(id, &call);
             let request = Request { caller, now: call.now, op: call.op.clone(), lent };
             if let Err(request) = self.mount.submit(now, RequestId(id), request) {
                 self.lent.extend(request.lent.map(|lent| lent.buf));
@@ -324,9 +366,17 @@ impl Platform {
                         self.mount.note_behind(true);
                     }
                 }
-                Answer::AskMember { gid } => {
-                    let member = running.call.user.groups.contains(&gid);
-                    self.mount.resume(now, RequestId(id), Resume::Member { gid, member });
+                Answer::Ask(caller, question) => {
+                    let user = &running.call.user;
+                    let verdict = match question {
+                        Question::ProtectedRegular(level) => {
+                            (self.protected_regular >= level).into()
+                        }
+                        _ if caller.pid == 0 || caller.mapped => Verdict::Unknown,
+                        Question::Member(gid) => user.groups.contains(&gid).into(),
+                        Question::Capable(_) | Question::CapableOver(..) => (user.uid == 0).into(),
+                    };
+                    self.mount.resume(now, RequestId(id), Resume::Verdict(question, verdict));
                 }
             }
         }

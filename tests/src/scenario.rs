@@ -13,6 +13,7 @@ pub mod crowd;
 pub mod mount;
 mod operator;
 pub mod outage;
+pub mod permissions;
 pub mod readers;
 pub mod register;
 pub mod scrub;
@@ -53,6 +54,7 @@ pub const ALL: &[Scenario] = &[
     storm::SCENARIO,
     readers::SCENARIO,
     mount::SCENARIO,
+    permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,
 ];

@@ -5,13 +5,15 @@
 
 use crate::beside::{self, Work};
 use crate::process::until;
-use outrider_core::client::op::{FallocateMode, NameBuf, Op, OpError, Reply, Request, RequestId};
+use outrider_core::client::op::{
+    FallocateMode, NameBuf, Op, OpError, Question, Reply, Request, RequestId, Verdict,
+};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_hosted::fuse::{
-    Buffer, Delivery, Filesystem, Mount, Notified, Options, Replies, is_member,
+    Buffer, Delivery, Filesystem, Mount, Notified, Options, Replies, verdict,
 };
 use outrider_tests::model::host::Host;
 use outrider_tests::model::script::{Cast, OpenArg, Space, Step, Subject, Value};
@@ -51,7 +53,8 @@ enum News {
 impl Served {
     fn answer(&self, id: RequestId, request: &Request<Buffer>) {
         let caller = &request.caller;
-        let groups = [1000, 2000, 3000].into_iter().filter(|gid| is_member(caller.pid, *gid));
+        let is_member = |gid: &u32| verdict(caller, Question::Member(*gid)) == Verdict::Yes;
+        let groups = [1000, 2000, 3000].into_iter().filter(is_member);
         let groups = if caller.uid == 0 { Vec::new() } else { groups.collect() };
         let user = User { uid: caller.uid, gid: caller.gid, groups };
         let (data, room) = match &request.lent {

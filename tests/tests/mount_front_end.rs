@@ -107,7 +107,7 @@ impl Cores {
                     }
                     (_, None) => panic!("a deletion moves no data"),
                     (Outside::Transfer(transfer), Some(_)) => Answer::Transfer(transfer),
-                    (Outside::AskMember(gid), Some(_)) => Answer::AskMember { gid },
+                    (Outside::Ask(caller, question), Some(_)) => Answer::Ask(caller, question),
                 };
                 self.said[mount].push_back((id.expect("it is there"), answer));
             }
@@ -180,7 +180,7 @@ impl Core for Cores {
             Resume::Transferred(result) => {
                 self.world.transferred(self.at, task, result.is_ok());
             }
-            Resume::Member { gid, member } => self.world.told(self.at, task, gid, member),
+            Resume::Verdict(question, verdict) => self.world.told(self.at, task, question, verdict),
             Resume::Interrupted => {
                 if let Some(ended) = self.world.interrupt(self.at, task) {
                     self.say((self.at, task), ended);

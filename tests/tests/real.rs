@@ -38,6 +38,7 @@ mod odd_names;
 mod outrider_program;
 mod outrider_server;
 mod pages;
+mod permissions;
 mod pid_namespace;
 mod preallocation;
 mod protection;

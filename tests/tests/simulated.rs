@@ -22,6 +22,7 @@ mod mount_ops;
 mod net;
 mod node;
 mod outage;
+mod permission_races;
 mod planted;
 mod second_reader;
 mod server;

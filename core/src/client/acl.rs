@@ -8,6 +8,7 @@
 //!
 //! What this module deliberately doesn't know: who asks, and how attributes are kept.
 
+use crate::client::op::Verdict;
 use crate::format::item::XattrName;
 
 /// The version that the bytes begin with.
@@ -124,6 +125,43 @@ impl Acl {
         self.bytes()[VERSION.len()..].chunks_exact(ENTRY_BYTES).map(entry)
     }
 
+    /// Whether the list grants all permissions in `want` to a user that does not own the inode, by
+    /// the algorithm of acl(5). `is_member` is called only for groups that can change the result.
+    pub fn grants<E>(
+        &self,
+        uid: u32,
+        owning_gid: u32,
+        want: u8,
+        mut is_member: impl FnMut(u32) -> Result<Verdict, E>,
+    ) -> Result<Verdict, E> {
+        let covers = |may: u16| may & u16::from(want) == u16::from(want);
+        let class = |tag| self.entries().find(|(who, _)| *who == tag).map(|(_, may)| covers(may));
+        let masked = |may| covers(may) && class(MASK) != Some(false);
+        let entries = || {
+            self.bytes()[VERSION.len()..].chunks_exact(ENTRY_BYTES).map(|bytes| {
+                (entry(bytes), u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]))
+            })
+        };
+        if let Some(((_, may), _)) = entries().find(|((who, _), id)| *who == USER && *id == uid) {
+            return Ok(masked(may).into());
+        }
+        // Whether the caller is in a group whose entry grants the access, or in one that does not.
+        let mut is_in_any = |granting: bool| {
+            let mut found = Verdict::No;
+            for ((who, may), id) in entries() {
+                if found != Verdict::Yes
+                    && matches!(who, GROUP | NAMED_GROUP)
+                    && masked(may) == granting
+                {
+                    found = found.max(is_member(if who == GROUP { owning_gid } else { id })?);
+                }
+            }
+            Ok(found)
+        };
+        let as_other = if class(OTHERS) == Some(true) { !is_in_any(false)? } else { Verdict::No };
+        if as_other == Verdict::Yes { Ok(as_other) } else { Ok(as_other.max(is_in_any(true)?)) }
+    }
+
     fn has_mask(&self) -> bool {
         self.entries().any(|(who, _)| who == MASK)
     }
@@ -230,6 +268,32 @@ mod tests {
         };
         assert_eq!(many(ENTRIES_MAX - 4), Ok(false));
         assert_eq!(many(ENTRIES_MAX - 3), Err(NoAcl::TooLong));
+    }
+
+    #[test]
+    fn access_follows_the_first_matching_class() {
+        use crate::client::op::Verdict::{No, Unknown, Yes};
+        // The named user and the named group are 7; the owning group is 5.
+        let grants = |mask, uid, groups: Option<&[u32]>, want| {
+            let acl = list(&[
+                (OWNER, 0),
+                (USER, 2),
+                (GROUP, 0),
+                (NAMED_GROUP, 6),
+                (MASK, mask),
+                (OTHERS, 4),
+            ]);
+            let is_member =
+                |gid| Ok::<_, ()>(groups.map_or(Unknown, |all| all.contains(&gid).into()));
+            acl.grants(uid, 5, want, is_member).unwrap()
+        };
+        assert_eq!([2, 4].map(|want| grants(7, 7, Some(&[7]), want)), [Yes, No], "named user");
+        assert_eq!(grants(5, 7, None, 2), No, "masked user");
+        assert_eq!(grants(7, 1, Some(&[5, 7]), 6), Yes, "one granting group is enough");
+        assert_eq!(grants(7, 1, Some(&[5]), 4), No, "a group hides the others' entry");
+        assert_eq!(grants(3, 1, Some(&[7]), 4), No, "masked group");
+        assert_eq!([4, 2].map(|want| grants(3, 1, Some(&[]), want)), [Yes, No], "others");
+        assert_eq!([4, 2, 1].map(|want| grants(7, 1, None, want)), [Unknown, Unknown, No]);
     }
 
     #[test]

@@ -8,10 +8,10 @@
 //!              run                        Step::Done
 //!   Task ------------> [plan .. apply] ---------------> its locks are given up
 //!          ^               |      |
-//!          |   Step::Wait  |      |  Step::Transfer, Step::Zero, Step::AskMember
+//!          |   Step::Wait  |      |  Step::Transfer, Step::Zero, Step::Ask
 //!          +---------------+      v
 //!          ^                   the driver's turn
-//!          +-- transferred, Groups::tell --+
+//!          +-- transferred, Verdicts -----+
 //! ```
 //!
 //! # Invariants
@@ -55,6 +55,7 @@ mod names;
 pub mod pools;
 mod queries;
 mod read;
+mod recheck;
 mod rename;
 mod space;
 mod sync;
@@ -68,7 +69,8 @@ pub use sync::Synced;
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
 use super::op::{
-    Caller, Handle, Lent, Op, OpError, Reply, Request, Seen, Statfs, Stretch, Transfer, WriteAt,
+    Caller, Handle, Lent, Op, OpError, Question, Reply, Request, Seen, Statfs, Stretch, Transfer,
+    WriteAt,
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
@@ -82,6 +84,7 @@ use heapless::Vec;
 use last_reads::LastReads;
 use outrider_hal::Instant;
 use pools::need::Since;
+use recheck::Evidence;
 use table::Table;
 
 /// The root directory.
@@ -180,9 +183,8 @@ pub enum Step {
     Transfer(Transfer),
     /// Fill these bytes with zeros on the device, then say [`Task::transferred`], and run it again.
     Zero(Stretch),
-    /// Tell [`Groups::tell`](super::op::Groups::tell) whether the caller is in this group, and run
-    /// it again.
-    AskMember(u32),
+    /// [Record](super::op::Verdicts::record) the answer to this question, and run it again.
+    Ask(Question),
 }
 
 /// Why a run stopped.
@@ -190,7 +192,7 @@ pub enum Step {
 enum Stop {
     Wait(Wait),
     Fail(OpError),
-    Ask(u32),
+    Ask(Question),
     /// For [`Task::transfer`].
     Transfer,
     Zero(Stretch),
@@ -302,6 +304,8 @@ pub struct Task {
     opened: Option<Handle>,
     /// See [`seen`](Self::seen).
     seen: Option<Seen>,
+    /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
+    may_be_retry: bool,
 }
 
 impl Task {
@@ -344,7 +348,13 @@ impl Task {
             sync: None,
             opened: None,
             seen: None,
+            may_be_retry: true,
         }
+    }
+
+    /// Records that the kernel repeats this call if it fails with [`OpError::Stale`].
+    pub fn mark_first_attempt(&mut self) {
+        self.may_be_retry = false;
     }
 
     /// The transfer, or the zeroing, has ended.
@@ -411,6 +421,7 @@ pub struct Fs<'m> {
     /// The volume has access control lists, and what else comes with that feature.
     acls: bool,
     table: Table<'m>,
+    evidence: Evidence<'m>,
     last_reads: LastReads,
     changes: Changes<'m>,
     /// See [`needed_for_data`](Self::needed_for_data).
@@ -431,6 +442,7 @@ impl<'m> Fs<'m> {
             secret,
             acls,
             table,
+            evidence: Evidence::carve(arena)?,
             last_reads: LastReads::default(),
             changes,
             needed_for_data: 0,
@@ -456,7 +468,7 @@ impl<'m> Fs<'m> {
             Ok(reply) => Ok(reply),
             Err(Stop::Fail(error)) => Err(error),
             Err(Stop::Wait(wait)) => return Step::Wait(wait),
-            Err(Stop::Ask(gid)) => return Step::AskMember(gid),
+            Err(Stop::Ask(question)) => return Step::Ask(question),
             Err(Stop::Transfer) => {
                 let transfer = task.transfer.take();
                 return Step::Transfer(transfer.expect("it was just made"));
@@ -466,6 +478,11 @@ impl<'m> Fs<'m> {
                 return Step::Zero(extent);
             }
         };
+        if task.purpose == Purpose::Answer && caller.checked {
+            for dir in op.changed_dirs().into_iter().flatten() {
+                self.evidence.set_barrier(dir, cx.locks.epoch());
+            }
+        }
         self.give_up(cx, task);
         Step::Done(result)
     }

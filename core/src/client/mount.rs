@@ -335,9 +335,9 @@ impl<'m> Mount<'m> {
                 self.slots.stand(at, Stage::Moving);
                 Answer::Transfer(transfer)
             }
-            Say::AskMember(gid) => {
+            Say::Ask(question) => {
                 self.slots.stand(at, Stage::Asking);
-                Answer::AskMember { gid }
+                Answer::Ask(self.slots.body(at).request.caller.clone(), question)
             }
             Say::Done(result) => {
                 self.counters.requests += 1;
@@ -366,8 +366,8 @@ impl<'m> Mount<'m> {
                 self.slots.body(at).task.transferred(result.is_ok());
                 self.slots.stand(at, Stage::Ready);
             }
-            (Stage::Asking, Resume::Member { gid, member }) => {
-                self.slots.body(at).request.caller.groups.tell(gid, member);
+            (Stage::Asking, Resume::Verdict(question, verdict)) => {
+                self.slots.body(at).request.caller.verdicts.record(question, verdict);
                 self.slots.stand(at, Stage::Ready);
             }
             (_, Resume::Interrupted) => self.slots.signal(at, now.plus(PATIENCE)),
@@ -378,7 +378,7 @@ impl<'m> Mount<'m> {
                 | Stage::Said
                 | Stage::Moving
                 | Stage::Asking,
-                Resume::Transferred(_) | Resume::Member { .. },
+                Resume::Transferred(_) | Resume::Verdict(..),
             ) => {}
         }
     }
@@ -461,12 +461,14 @@ impl<'m> Mount<'m> {
         match step {
             Step::Done(result) => {
                 self.slots.body(at).valid = self.valid(now, at, &result);
+                let retrier = self.retrier(at, &result);
                 self.finish(at, result);
+                retrier.into_iter().for_each(|pid| self.expect_retry(now, pid));
             }
             Step::Wait(Wait::Space(blocks)) => self.await_space(now, at, blocks),
             Step::Wait(wait) => self.park(at, wait),
             Step::Transfer(transfer) => self.say(at, Say::Transfer(transfer)),
-            Step::AskMember(gid) => self.say(at, Say::AskMember(gid)),
+            Step::Ask(question) => self.say(at, Say::Ask(question)),
             Step::Zero(extent) => {
                 body.zero = Some(extent);
                 self.slots.stand(at, Stage::Parked(Park::Zeroing));

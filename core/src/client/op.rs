@@ -8,7 +8,7 @@
 //!   platform ------------------>  in progress or parked ----------------> platform
 //!                                    |            ^
 //!                Answer::Transfer    |            |   Resume::Transferred
-//!                Answer::AskMember   v            |   Resume::Member
+//!                Answer::Ask         v            |   Resume::Verdict
 //!                                 the platform's turn
 //! ```
 //!
@@ -26,19 +26,18 @@
 //!
 //! # Permissions
 //!
-//! A platform that can check what its callers may do says so of each ([`Caller::checked`]): the
-//! kernel does, which knows their capabilities, and would draw conclusions from a refusal where it
-//! only looks whether a name is still there. What only an owner may the core checks all the same,
-//! under the lock that makes the answer true: of a file that is open, a kernel goes by the owner
-//! that it last saw. Whose capabilities let him do that asks as user 0, or, if they count in a user
-//! namespace only, is [vouched](Caller::vouched) for.
+//! A kernel checks its callers itself ([`Caller::checked`]), against the inodes that it saw. The
+//! core repeats, under the cluster locks, the checks that another host can outdate: those for
+//! owners, and those of requests that name a directory entry. It fails a request with
+//! [`OpError::Stale`] to have the kernel look up the names and check again.
 //!
-//! What the core checks: user 0 may do everything, as with NFS servers. For others the owner's, the
-//! group's or the others' bits count, the first that apply, and no access control list: on a volume
-//! with lists all platforms must check. Only where the group's bits decide, and the caller's own
-//! group isn't it, do supplementary groups matter: then the core asks ([`Answer::AskMember`]), so
-//! that there is no limit on how many groups a user may have, and no cost for the many requests
-//! that don't depend on them. What was told holds for one request.
+//! For an unchecked caller the core checks everything: root may do anything, as with NFS servers.
+//! For other users the first of the owner's, the group's and the others' bits that applies counts,
+//! and no ACL.
+//!
+//! The core asks the platform ([`Answer::Ask`]) for supplementary groups and capabilities only
+//! where they decide. So a user may have any number of groups, and most requests ask nothing. An
+//! answer holds for one request.
 //!
 //! *Search* below means: the caller may search (execute) the directory. *Change* means: search, and
 //! write. A **sticky** directory lets only its owner, the owner of what is named, and user 0 remove
@@ -88,7 +87,7 @@ pub use arguments::{
     FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, Whence,
     WriteAt, XattrMode,
 };
-pub use caller::{Caller, Groups, MEMBERS_MAX};
+pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts};
 pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
@@ -151,11 +150,8 @@ pub enum Answer<B> {
     },
     /// Move file data, then say [`Resume::Transferred`].
     Transfer(Transfer),
-    /// Say whether the caller is in this group: [`Resume::Member`].
-    AskMember {
-        /// The group.
-        gid: u32,
-    },
+    /// Answer a question about the caller: [`Resume::Verdict`].
+    Ask(Caller, Question),
 }
 
 /// What the platform says about a request in flight.
@@ -164,13 +160,8 @@ pub enum Resume {
     /// The transfer has ended. A write is not yet durable: that is what [`Op::Fsync`] is for. Its
     /// data may even be [behind](super::mount::Mount::note_behind).
     Transferred(Result<(), IoError>),
-    /// The caller is in the group asked for, or isn't.
-    Member {
-        /// The group.
-        gid: u32,
-        /// Whether the caller is in it.
-        member: bool,
-    },
+    /// The answer to [`Answer::Ask`].
+    Verdict(Question, Verdict),
     /// Nobody may be waiting for the answer any more: a signal has come. A request that isn't over
     /// soon afterwards ends with [`OpError::Interrupted`] if it has changed nothing yet, or is a
     /// short write; any other goes on. It is answered in any case.
@@ -271,7 +262,8 @@ pub enum Op {
         mode: NewMode,
     },
     /// Makes a regular file and opens it, whatever its permissions; opens what exists instead, as
-    /// [`Op::Open`], unless `exclusive` ([`Exists`](OpError::Exists)).
+    /// [`Op::Open`], unless `exclusive` ([`Exists`](OpError::Exists)). A [checked](Caller::checked)
+    /// caller is first told [`Stale`](OpError::Stale) then, so that its kernel checks the file.
     /// [`Reply::Created`].
     Create {
         /// The directory.

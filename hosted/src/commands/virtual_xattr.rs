@@ -5,7 +5,8 @@
 use super::Failure;
 use super::device::system;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
-use outrider_hosted::mounts::{mounts, over, telling_xattr};
+use outrider_hosted::mount::TRUSTED;
+use outrider_hosted::mounts::{READABLE, mounts, over, telling_xattr};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
@@ -31,6 +32,18 @@ pub(crate) fn value(path: &Path, name: &str) -> Result<Vec<u8>, Failure> {
 
 /// The same, with the error as it is.
 pub(crate) fn asked(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
+    match read(path, name) {
+        // A mount in another pid namespace cannot see this process's capabilities. The kernel can.
+        Err(Errno::PERM) => {
+            let bare = name.strip_prefix(READABLE).unwrap_or(name);
+            let result = read(path, &format!("{TRUSTED}{bare}"));
+            result.map_err(|error| if error == Errno::NODATA { Errno::PERM } else { error })
+        }
+        result => result,
+    }
+}
+
+fn read(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
     let mut bytes = vec![0; QUERY_BYTES_MAX];
     let len = rustix::fs::lgetxattr(path, name, &mut bytes[..])?;
     bytes.truncate(len);
@@ -50,7 +63,7 @@ pub(crate) fn senseless(path: &Path) -> Failure {
 
 fn refused(path: &Path) -> Failure {
     Failure::new(format!(
-        "the mount of {} tells that to user 0 only; run it as root",
+        "the mount of {} answers that only to a privileged caller; run it as root, with all capabilities",
         path.display()
     ))
 }

@@ -13,7 +13,7 @@ use super::movers::{Leave, Movers};
 use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Tally};
-use crate::fuse::{Buffer, Filesystem, Ids, Replies, is_dying, is_member};
+use crate::fuse::{Buffer, Filesystem, Replies, is_dying, verdict};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
     Answer, Handle as OpenFile, Lent, Op, OpError, Reply, Request, RequestId, Resume, Transfer,
@@ -31,7 +31,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 
-mod owners;
 mod paging;
 mod telling;
 mod transfers;
@@ -96,10 +95,6 @@ enum What {
     Lookup,
     /// It takes a name away, or moves it.
     Name,
-    /// A user changes attributes: the same once more.
-    Attributes(Box<Request<Buffer>>),
-    /// It asks whose file it is that this wants to change, which it may if these are the owners.
-    Owner { request: Box<Request<Buffer>>, users: Ids, groups: Ids },
     /// The kernel takes at most so many bytes.
     Sized(usize),
     /// It reads from this place on; the room, once there is something to read.
@@ -318,9 +313,8 @@ impl<H: CoreHandle> FrontEnd<H> {
                     Answer::Transfer(transfer) => {
                         answers.extend(self.begin_transfer(id, transfer));
                     }
-                    Answer::AskMember { gid } => {
-                        let pid = locked(&self.pending).get(&id).map_or(0, |pending| pending.pid);
-                        let resume = Resume::Member { gid, member: is_member(pid, gid) };
+                    Answer::Ask(caller, question) => {
+                        let resume = Resume::Verdict(question, verdict(&caller, question));
                         answers.extend(self.ask(|core, now| core.resume(now, id, resume)).1);
                     }
                 }
@@ -519,19 +513,13 @@ impl<H: CoreHandle> FrontEnd<H> {
     fn end(
         &self,
         id: RequestId,
-        mut result: Result<Reply, OpError>,
+        result: Result<Reply, OpError>,
         lent: Option<Lent<Piece>>,
         valid: Valid,
     ) {
-        let mut pending = locked(&self.pending).remove(&id);
+        let pending = locked(&self.pending).remove(&id);
         if pending.as_ref().is_some_and(|pending| pending.signal == Signal::Came) {
             self.interrupts.remove(id);
-        }
-        if let Some(pending) = &mut pending
-            && let Some((request, what)) = owners::ask_again(pending, &mut result)
-        {
-            lent.into_iter().for_each(|lent| self.give(lent.buf));
-            return self.begin_as(id, request, what, pending.counted);
         }
         match pending {
             Some(pending) => self.answer(Ended { id, pending, result, lent, valid }),
@@ -677,9 +665,6 @@ fn collect(core: &mut impl Core) -> impl Iterator<Item = (RequestId, Answer<Piec
 }
 
 fn what(request: &mut Request<Buffer>) -> What {
-    if let Some(what) = owners::keep(request) {
-        return what;
-    }
     let Request { op, lent, .. } = request;
     match op {
         Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
@@ -700,6 +685,9 @@ fn what(request: &mut Request<Buffer>) -> What {
 
 impl<H: CoreHandle> Filesystem for FrontEnd<H> {
     fn handle_request(&self, id: RequestId, mut request: Request<Buffer>) {
+        if let Err(error) = queries::authorize(&mut request) {
+            return self.answer_told(id, Err(error), None);
+        }
         if let Some(query) = queries::parse(&request.op) {
             request.op = Op::Query(query);
             if request.lent.is_none() {

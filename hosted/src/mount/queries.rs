@@ -9,16 +9,50 @@
 //!
 //! The first two may be asked of any inode of the mount; it is of no matter which.
 //!
-//! What this module deliberately doesn't know: the answers, and who may have them.
+//! # Invariants
+//!
+//! * An attribute that tells of other inodes than the one it is read from (the feeds, paths and
+//!   lists of locks) is answered only to a caller with `CAP_DAC_READ_SEARCH` in the mount's user
+//!   namespace, or under the prefix [`TRUSTED`]. User ID 0 alone is not enough.
 
-use outrider_core::client::op::Op;
+use super::report::{FILE_LOCKS_XATTR, LOCKS_XATTR};
+use crate::fuse::verdict;
+use crate::mounts::READABLE;
 use outrider_core::client::op::query::{Feed, Link, Position, Query};
+use outrider_core::client::op::{
+    Capability, Op, OpError, Question, Request, Verdict, XattrNameBuf,
+};
 use outrider_core::format::{Ino, Seq};
 
 const WALK: &str = "outrider.walk.";
 const PATH: &str = "outrider.path.";
 /// The attribute that holds what more there is of an inode.
 pub const STAT_XATTR: &str = "outrider.stat";
+
+/// The prefix under which Linux itself demands `CAP_SYS_ADMIN`. It serves callers whose
+/// capabilities the mount cannot see.
+pub const TRUSTED: &str = "trusted.";
+
+/// Checks a request for an attribute that tells of other inodes. One that is allowed goes on as
+/// root's, without the prefix [`TRUSTED`]. Other requests are left alone.
+pub(super) fn authorize<B>(request: &mut Request<B>) -> Result<(), OpError> {
+    let Op::Getxattr { name, .. } = &mut request.op else { return Ok(()) };
+    let trusted = name.bytes().strip_prefix(TRUSTED.as_bytes());
+    let readable = name.bytes().strip_prefix(READABLE.as_bytes());
+    let bare = trusted.or(readable).unwrap_or(name.bytes());
+    let restricted = [WALK, PATH, LOCKS_XATTR, FILE_LOCKS_XATTR];
+    if !restricted.iter().any(|prefix| bare.starts_with(prefix.as_bytes())) {
+        return Ok(());
+    }
+    let question = Question::Capable(Capability::DacReadSearch);
+    if trusted.is_some() {
+        *name = XattrNameBuf::parse(bare).map_err(|_| OpError::Range)?;
+    } else if verdict(&request.caller, question) != Verdict::Yes {
+        return Err(OpError::NotPermitted);
+    }
+    request.caller.uid = 0;
+    Ok(())
+}
 
 /// What a feed is called.
 #[must_use]
@@ -69,7 +103,8 @@ fn parse_numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outrider_core::client::op::XattrNameBuf;
+    use outrider_core::client::op::Caller;
+    use outrider_core::format::item::Time;
 
     fn asked(name: &str) -> Option<Query> {
         let name = XattrNameBuf::parse(name.as_bytes()).expect("a name");
@@ -86,6 +121,23 @@ mod tests {
         let from = Link { dir: Ino(5), pos: u64::MAX };
         assert_eq!(asked(&path_xattr(Ino(7), from)), Some(Query::Path { ino: Ino(7), from }));
         assert_eq!(asked(STAT_XATTR), Some(Query::Stat { ino: Ino(9) }));
+    }
+
+    #[test]
+    fn hidden_root_needs_the_trusted_prefix() {
+        let authorized = |name: &str| {
+            let name = XattrNameBuf::parse(name.as_bytes()).expect("a name");
+            let (caller, op) = (Caller::checked(0, 0, 0), Op::Getxattr { ino: Ino(9), name });
+            let mut request = Request::<()> { caller, now: Time::default(), op, lent: None };
+            authorize(&mut request).map(|()| parse(&request.op))
+        };
+        let path = path_xattr(Ino(7), Link::FIRST);
+        let walk = walk_xattr(Feed::Meta, Position::FIRST, Position::LAST);
+        for name in [&path, &walk, "system.outrider.locks.0", "outrider.file_locks.0"] {
+            assert_eq!(authorized(name), Err(OpError::NotPermitted), "{name}");
+        }
+        assert_eq!(authorized(&format!("{TRUSTED}{path}")), Ok(asked(&path)));
+        assert_eq!(authorized(STAT_XATTR), Ok(asked(STAT_XATTR)));
     }
 
     #[test]

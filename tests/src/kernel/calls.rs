@@ -6,14 +6,18 @@
 //!   one first; then what is named in them: directories, then files, by number.
 //! * A name that is known is asked for again before it is believed, and its inode is used only if
 //!   the answer is the same.
-//! * A path that leads to an inode that has gone is walked once more, from the start.
+//! * A path that leads to an inode that has gone is walked once more, from the start, and no
+//!   cached name is used for that.
+//! * [Permissions](super::permissions) are checked where Linux checks them. The file that a CREATE
+//!   returns counts as new, and is not checked.
 //!
-//! What this module deliberately doesn't know: permissions, and symlinks inside a path.
+//! Symlinks inside a path are not followed.
 
+use super::permissions::{READ, SEARCH, WRITE};
 use super::sema::Hold;
 use super::threads::until;
 use super::{Failure, Held, IO_BYTES, Kernel, Pid, Pin, Signal};
-use crate::model::Done;
+use crate::model::{Done, User};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     Attr, EntryReader, FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow,
@@ -53,6 +57,9 @@ pub struct File {
 pub struct Process {
     kernel: Kernel,
     pid: Pid,
+    user: User,
+    /// The mode of what it creates, if not the usual one.
+    mode: Option<u16>,
 }
 
 fn failed<T>(error: OpError) -> Result<T> {
@@ -71,7 +78,33 @@ impl Process {
     #[must_use]
     pub fn new(kernel: &Kernel, pid: Pid) -> Process {
         kernel.0.borrow_mut().processes.entry(pid).or_default();
-        Process { kernel: kernel.clone(), pid }
+        Process { kernel: kernel.clone(), pid, user: User::ROOT, mode: None }
+    }
+
+    /// The same thread with other credentials.
+    #[must_use]
+    pub fn as_user(&self, user: User) -> Process {
+        Process { user, ..self.clone() }
+    }
+
+    /// The same thread, creating files and directories with this mode.
+    #[must_use]
+    pub fn with_mode(&self, mode: u16) -> Process {
+        Process { mode: Some(mode), ..self.clone() }
+    }
+
+    pub(super) fn user(&self) -> &User {
+        &self.user
+    }
+
+    /// Changes whether the call is being repeated (`LOOKUP_REVAL`).
+    fn set_retrying(&self, retrying: bool) {
+        let mut state = self.kernel.0.borrow_mut();
+        state.processes.entry(self.pid).and_modify(|process| process.retrying = retrying);
+    }
+
+    fn is_retrying(&self) -> bool {
+        self.kernel.0.borrow().processes.get(&self.pid).is_some_and(|process| process.retrying)
     }
 
     /// The mount's kernel.
@@ -131,7 +164,7 @@ impl Process {
         // What is above a round's directory isn't part of the round.
         let above = matches!(&op, Op::Lookup { dir: ROOT, .. } | Op::Mkdir { dir: ROOT, .. });
         let round = round.filter(|_| !above);
-        self.kernel.send(Some(self.pid), round, op, data).ok_or(Failure::NotConnected)
+        self.kernel.send((Some(self.pid), &self.user), round, op, data).ok_or(Failure::NotConnected)
     }
 
     async fn ask(&self, op: Op) -> Result<Done> {
@@ -153,7 +186,9 @@ impl Process {
         let op = Op::Lookup { dir: dir.ino, name: name.clone() };
         let mut held = None;
         loop {
-            if let Some(found) = self.kernel.look(self.round(), &key) {
+            if !self.is_retrying()
+                && let Some(found) = self.kernel.look(self.round(), &key)
+            {
                 return Ok(found.map(|attr| (self.kernel.pin(attr.ino), attr)));
             }
             let known = self.kernel.0.borrow().names.get(&key).copied();
@@ -240,6 +275,7 @@ impl Process {
             if at.1 != FileKind::Directory {
                 return failed(OpError::NotDirectory);
             }
+            self.may(&at.0, SEARCH).await?;
             let found = self.lookup(&at.0, name, false).await?;
             let (pin, attr) = found.ok_or(Failure::Op(OpError::NotFound))?;
             at = (pin, attr.kind);
@@ -251,21 +287,26 @@ impl Process {
     async fn parent<'p>(&self, path: &'p Path) -> Result<(Pin, &'p NameBuf)> {
         let (name, directories) = path.split_last().expect("a path has names");
         match self.walk(directories).await? {
-            (dir, FileKind::Directory) => Ok((dir, name)),
+            (dir, FileKind::Directory) => self.may(&dir, SEARCH).await.map(|()| (dir, name)),
             _ => failed(OpError::NotDirectory),
         }
     }
 
     async fn retried<T>(&self, call: impl AsyncFn() -> Result<T>) -> Result<T> {
         match call().await {
-            Err(Failure::Op(OpError::Stale)) => call().await,
+            Err(Failure::Op(OpError::Stale)) => {
+                self.set_retrying(true);
+                let result = call().await;
+                self.set_retrying(false);
+                result
+            }
             result => result,
         }
     }
 
     /// Makes a directory.
     pub async fn mkdir(&self, path: &Path) -> Result<Attr> {
-        let mode = NewMode { permissions: 0o755, umask: 0 };
+        let mode = NewMode { permissions: self.mode.unwrap_or(0o755), umask: 0 };
         self.retried(async || self.make(path, |dir, name| Op::Mkdir { dir, name, mode }, &[]).await)
             .await
     }
@@ -287,6 +328,7 @@ impl Process {
         if self.lookup(&dir, name, true).await?.is_some() {
             return failed(OpError::Exists);
         }
+        self.may_create(&dir).await?;
         let done = self.ask_with(op(dir.ino, name.clone()), data.to_vec()).await?;
         self.learn(&dir, name, &entry(&done)).map(|(_, attr)| attr)
     }
@@ -300,6 +342,7 @@ impl Process {
             if self.lookup(&dir, name, true).await?.is_some() {
                 return failed(OpError::Exists);
             }
+            self.may_create(&dir).await?;
             if kind == FileKind::Directory {
                 return failed(OpError::NotPermitted);
             }
@@ -345,10 +388,11 @@ impl Process {
     }
 
     async fn create(&self, dir: &Pin, name: &NameBuf, flags: OpenFlags) -> Result<File> {
+        self.may_create(dir).await?;
         let op = Op::Create {
             dir: dir.ino,
             name: name.clone(),
-            mode: NewMode { permissions: 0o644, umask: 0 },
+            mode: NewMode { permissions: self.mode.unwrap_or(0o644), umask: 0 },
             how: how(flags),
             exclusive: flags.exclusive,
         };
@@ -360,6 +404,7 @@ impl Process {
     }
 
     async fn open_inode(&self, pin: Pin, flags: OpenFlags) -> Result<File> {
+        self.may(&pin, READ | WRITE).await?;
         let done = self.ask(Op::Open { ino: pin.ino, how: how(flags) }).await?;
         let Reply::Opened(handle) = done.reply else { panic!("not opened") };
         Ok(File { pin, handle, append: flags.append })
@@ -378,7 +423,7 @@ impl Process {
     fn release(&self, op: Op) {
         let round = self.kernel.0.borrow().processes.get(&self.pid).and_then(|at| at.round);
         // Without a connection there is nothing to be closed any more.
-        let _ = self.kernel.send(None, round, op, Vec::new());
+        let _ = self.kernel.send((None, &User::ROOT), round, op, Vec::new());
     }
 
     /// Reads; each piece by a request of its own, all at once.
@@ -475,34 +520,40 @@ impl Process {
 
     /// An open file's attributes.
     pub async fn fstat(&self, file: &File) -> Result<()> {
-        self.getattr(&file.pin).await
+        self.getattr(&file.pin).await.map(drop)
     }
 
-    async fn getattr(&self, pin: &Pin) -> Result<()> {
-        if self.kernel.look_at(self.round(), pin.ino).is_none() {
-            let Reply::Attr(attr) = self.ask(Op::Getattr { ino: pin.ino }).await?.reply else {
-                panic!("no attributes");
-            };
-            self.kernel.0.borrow_mut().believe_attributes(self.pid, &attr);
+    pub(super) async fn getattr(&self, pin: &Pin) -> Result<Attr> {
+        if let Some(attr) = self.kernel.look_at(self.round(), pin.ino) {
+            return Ok(attr);
         }
-        Ok(())
+        let Reply::Attr(attr) = self.ask(Op::Getattr { ino: pin.ino }).await?.reply else {
+            panic!("no attributes");
+        };
+        self.kernel.0.borrow_mut().believe_attributes(self.pid, &attr);
+        Ok(attr)
     }
 
     /// Attributes.
     pub async fn stat(&self, path: &Path) -> Result<()> {
         self.retried(async || {
             let (pin, _) = self.walk(path).await?;
-            self.getattr(&pin).await
+            self.getattr(&pin).await.map(drop)
         })
         .await
     }
 
     /// Changes permissions.
     pub async fn chmod(&self, path: &Path, permissions: u16) -> Result<()> {
+        self.setattr(path, SetAttr { permissions: Some(permissions), ..SetAttr::default() }).await
+    }
+
+    /// Changes attributes. Whether the caller owns the inode is left to the mount, as it is by a
+    /// kernel whose cached owner is out of date.
+    pub async fn setattr(&self, path: &Path, set: SetAttr) -> Result<()> {
         self.retried(async || {
             let (pin, _) = self.walk(path).await?;
             let _held = self.lock(&pin, Hold::Exclusive).await;
-            let set = SetAttr { permissions: Some(permissions), ..SetAttr::default() };
             self.ask(Op::Setattr { ino: pin.ino, handle: None, set }).await.map(|_| ())
         })
         .await
@@ -543,6 +594,7 @@ impl Process {
             let _held = self.lock(&dir, Hold::Exclusive).await;
             let found = self.lookup(&dir, name, true).await?;
             let (pin, attr) = found.ok_or(Failure::Op(OpError::NotFound))?;
+            self.may_delete(&dir, &attr).await?;
             match (directory, attr.kind) {
                 (true, FileKind::Directory) => {}
                 (true, _) => return failed(OpError::NotDirectory),
@@ -575,10 +627,23 @@ impl Process {
             if replaced.as_ref().is_some_and(|(other, _)| other.ino == pin.ino) {
                 return Ok(());
             }
+            self.may_delete(&dir, &attr).await?;
+            match &replaced {
+                Some((_, other)) => self.may_delete(&to_dir, other).await?,
+                None => self.may_create(&to_dir).await?,
+            }
             let mut held = Vec::new();
             let across = dir.ino != to_dir.ino;
             for ino in rename_locks(across, mode, (&pin, &attr), replaced.as_ref()) {
                 held.push(self.kernel.lock(Some(ino), Hold::Exclusive).await);
+            }
+            // Linux checks this just before it takes these locks, and so tolerates a chmod on the
+            // same host in between. The model leaves that race out.
+            if across {
+                self.may_reparent(&pin, &attr).await?;
+                if let (Some((other, attr)), RenameMode::Exchange) = (&replaced, mode) {
+                    self.may_reparent(other, attr).await?;
+                }
             }
             let op = Op::Rename {
                 dir: dir.ino,
@@ -651,6 +716,7 @@ impl Process {
             if kind != FileKind::Directory {
                 return failed(OpError::NotDirectory);
             }
+            self.may(&dir, READ).await?;
             let Reply::Opened(handle) = self.ask(Op::Opendir { ino: dir.ino }).await?.reply else {
                 panic!("not opened");
             };

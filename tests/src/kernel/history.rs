@@ -17,7 +17,8 @@
 //! What this module deliberately doesn't know: how an order is looked for.
 
 use super::linear::{Operation, Outcome, Verdict, check, is_compared};
-use crate::model::Done;
+use crate::model::{Done, User};
+use crate::platform::Call;
 use crate::trace::HostId;
 use outrider_core::client::op::{Op, OpError};
 use outrider_core::format::Ino;
@@ -27,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Operations of a round.
 const ROUND_OPERATIONS: usize = 160;
 
-/// The permissions of a round's directory.
+/// The permissions of a round's directory that only root uses.
 pub const DIR_PERMISSIONS: u16 = 0o755;
 
 /// A mount from its start to its end.
@@ -84,6 +85,8 @@ pub struct History {
     good: BTreeMap<Life, u64>,
     /// Nothing happens to mounts any more.
     closed: bool,
+    /// The rounds' directories are sticky and writable by all.
+    shared: bool,
     checked: Checked,
     wrong: Option<String>,
 }
@@ -99,6 +102,17 @@ impl History {
     pub fn time(&mut self) -> Time {
         self.clock += 1;
         Time { sec: 2_000_000 + self.clock, nsec: 0 }
+    }
+
+    /// Makes the directories of all rounds like `/tmp`.
+    pub fn share_directories(&mut self) {
+        self.shared = true;
+    }
+
+    /// The permissions of a round's directory.
+    #[must_use]
+    pub fn dir_permissions(&self) -> u16 {
+        if self.shared { 0o1777 } else { DIR_PERMISSIONS }
     }
 
     /// The round that is played.
@@ -131,7 +145,7 @@ impl History {
         }
     }
 
-    /// An operation begins. Nothing of it is kept if its round is over.
+    /// An operation of root begins. Nothing of it is kept if its round is over.
     pub fn begin(
         &mut self,
         round: u32,
@@ -141,6 +155,19 @@ impl History {
         now: Time,
         room: Option<usize>,
     ) -> Option<Ticket> {
+        let call = Call { user: User::ROOT, now, op: op.clone(), data: data.to_vec() };
+        self.begin_call(round, life, &call, room)
+    }
+
+    /// An operation of any user begins.
+    pub fn begin_call(
+        &mut self,
+        round: u32,
+        life: Life,
+        call: &Call,
+        room: Option<usize>,
+    ) -> Option<Ticket> {
+        let Call { user, now, op, data } = call.clone();
         let begun = self.moment();
         let at = self.rounds.get_mut(&round)?;
         at.lives.insert(life);
@@ -148,8 +175,9 @@ impl History {
         at.under_way += 1;
         at.operations.push(Operation {
             mount: life,
-            op: op.clone(),
-            data: data.to_vec(),
+            user,
+            op,
+            data,
             now,
             room,
             begun,
@@ -245,7 +273,7 @@ impl History {
             operation.outcome = Outcome::Unknown;
         }
         let compared = round.operations.iter().filter(|of| is_compared(of)).count() as u64;
-        match check(&round.operations, dir, DIR_PERMISSIONS, made) {
+        match check(&round.operations, dir, self.dir_permissions(), made) {
             Verdict::Linearizable => {
                 self.checked.rounds += u64::from(compared > 0);
                 self.checked.cut += u64::from(compared > 0 && until < u64::MAX);

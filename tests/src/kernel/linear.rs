@@ -13,6 +13,8 @@
 //! * An operation whose outcome isn't known happens at one moment after its beginning, or never.
 //! * What fails half-way, or ends early, may leave any part of itself in a file's blocks: each byte
 //!   that is read is the model's, or one that such an operation has put just there.
+//! * A request that changes names or attributes succeeds only at a moment at which its caller may
+//!   make it. Other requests name an inode that the kernel has checked, and run as root.
 //! * What takes too many tries is said to be undecided, never to be right.
 //!
 //! What this module deliberately doesn't know: where operations come from.
@@ -47,6 +49,8 @@ pub enum Outcome {
 pub struct Operation {
     /// Where: a machine that mounts again gives out the same handles again.
     pub mount: Life,
+    /// The caller.
+    pub user: User,
     /// What.
     pub op: Op,
     /// What came with it.
@@ -301,13 +305,16 @@ fn candidates(operations: &[&Operation], taken: &[bool]) -> Vec<usize> {
 fn describe(operations: &[&Operation], frame: &Frame) -> String {
     let mut text = String::from("nothing of this can come next:");
     for at in &frame.candidates {
-        let Operation { mount, op, begun, ended, outcome, now, .. } = operations[*at];
+        let Operation { mount, user, op, begun, ended, outcome, now, .. } = operations[*at];
         let Life { host, number } = mount;
         let mut model = (*frame.state).clone();
-        let expected = model.execute(operations[*at]).map(|expected| match expected {
-            Ok(done) => format!("{:?}", done.reply),
-            Err(error) => format!("{error:?}"),
-        });
+        let expected =
+            model.execute(operations[*at], caller(operations[*at])).map(
+                |expected| match expected {
+                    Ok(done) => format!("{:?}", done.reply),
+                    Err(error) => format!("{error:?}"),
+                },
+            );
         let outcome = match outcome {
             Outcome::Known(Ok(done)) => format!("{:?}, {} bytes", done.reply, done.data.len()),
             Outcome::Known(Err(error)) => format!("{error:?}"),
@@ -315,14 +322,26 @@ fn describe(operations: &[&Operation], frame: &Frame) -> String {
         };
         let _ = write!(
             text,
-            "\n  {host}, mount {number}, {begun}..{ended} at {}: {op:?}\n    gave {outcome}\n    \
-             not {expected:?}",
-            now.sec
+            "\n  {host}, mount {number}, {begun}..{ended} at {}, user {}: {op:?}\n    \
+             gave {outcome}\n    not {expected:?}",
+            now.sec, user.uid
         );
     }
     let taken = frame.taken.iter().filter(|taken| **taken).count();
     let _ = write!(text, "\n  after {taken} of {}", operations.len());
     text
+}
+
+/// The credentials with which the model runs an operation.
+fn caller(operation: &Operation) -> &User {
+    static ROOT_USER: User = User::ROOT;
+    let op = &operation.op;
+    let is_checked = op.changed_dirs() != [None; 2] || matches!(op, Op::Setattr { .. });
+    if is_checked { &operation.user } else { &ROOT_USER }
+}
+
+fn is_denial(error: OpError) -> bool {
+    matches!(error, OpError::AccessDenied | OpError::NotPermitted)
 }
 
 impl State {
@@ -332,9 +351,15 @@ impl State {
             return self.may_be_stale(operation).then(|| self.clone());
         }
         let mut state = self.clone();
-        let expected = state.execute(operation)?;
+        let expected = state.execute(operation, caller(operation))?;
         let fits = match (&operation.outcome, &expected) {
             (Outcome::Unknown, expected) => expected.is_ok(),
+            // A call that is denied may fail for another reason that holds, as it may on Linux.
+            (Outcome::Known(Err(error)), Err(denial))
+                if is_denial(*denial) && operation.user.uid != 0 =>
+            {
+                is_denial(*error) || self.clone().execute(operation, &User::ROOT)? == Err(*error)
+            }
             (Outcome::Known(Err(error)), expected) => *expected == Err(*error),
             (Outcome::Known(Ok(_)), Err(_)) => false,
             (Outcome::Known(Ok(done)), Ok(expected)) => {
@@ -359,7 +384,7 @@ impl State {
     }
 
     /// Executes it on the model; nothing if it names what isn't there yet.
-    fn execute(&mut self, operation: &Operation) -> Option<Result<Done, OpError>> {
+    fn execute(&mut self, operation: &Operation, user: &User) -> Option<Result<Done, OpError>> {
         let mut op = self.translated(operation)?;
         // A short write is a whole one of what was written.
         if let (Op::Write { len, .. }, Outcome::Known(Ok(done))) = (&mut op, &operation.outcome)
@@ -369,7 +394,7 @@ impl State {
             *len = count.min(*len);
         }
         let asked = Asked {
-            user: &User::ROOT,
+            user,
             now: operation.now,
             op: &op,
             data: &operation.data,

@@ -1,9 +1,11 @@
-//! Who may do what. The rules stand in [`op`](crate::client::op).
+//! Permission checks by mode bits, ownership, capabilities and inode flags.
 //!
-//! What this module deliberately doesn't know: operations.
+//! The rules are in [`op`](crate::client::op). The checks that are repeated for a kernel's requests
+//! on directory entries are in [`recheck`](super::recheck).
 
+use super::recheck::Entry;
 use super::{Run, Stop};
-use crate::client::op::OpError;
+use crate::client::op::{Capability, OpError, OpenAccess, OpenHow, Question, Verdict};
 use crate::format::item::{FileKind, Inode};
 
 pub(super) const SET_UID: u16 = 0o4000;
@@ -26,6 +28,17 @@ pub(super) fn may_alter(inode: &Inode) -> Result<(), OpError> {
     if inode.protection.append_only { Err(OpError::NotPermitted) } else { may_add(inode) }
 }
 
+/// The permissions that opening a file in this way needs.
+pub(super) fn open_mask(how: OpenHow) -> u8 {
+    let mask = match how.access {
+        OpenAccess::Read => READ,
+        OpenAccess::Write | OpenAccess::Append => WRITE,
+        OpenAccess::ReadWrite | OpenAccess::ReadAppend => READ | WRITE,
+        OpenAccess::Execute => SEARCH,
+    };
+    if how.truncate { mask | WRITE } else { mask }
+}
+
 impl Run<'_, '_, '_, '_> {
     pub(super) fn is_root(&self) -> bool {
         self.caller.uid == 0
@@ -36,21 +49,57 @@ impl Run<'_, '_, '_, '_> {
         self.caller.checked || self.is_root()
     }
 
-    /// Whether the caller is in the group; stops to ask if it isn't known.
-    pub(super) fn is_member(&self, gid: u32) -> Result<bool, Stop> {
-        if self.is_root() { Ok(true) } else { self.caller.is_member(gid).ok_or(Stop::Ask(gid)) }
+    /// The answer to a question; stops the run to ask the platform if there is none yet.
+    pub(super) fn ask(&self, question: Question) -> Result<Verdict, Stop> {
+        self.caller.verdict(question).ok_or(Stop::Ask(question))
     }
 
-    /// Whether the caller may do with the inode what user 0 may.
-    pub(super) fn commands(&self, inode: &Inode) -> bool {
-        self.is_root() || self.caller.vouched == Some((inode.uid, inode.gid))
+    /// Whether the caller has a capability for this inode. An unchecked caller has all if it is
+    /// root, and otherwise none.
+    pub(super) fn capable_over(
+        &self,
+        capability: Capability,
+        inode: &Inode,
+    ) -> Result<Verdict, Stop> {
+        match self.caller.checked {
+            true => self.ask(Question::CapableOver(capability, inode.uid, inode.gid)),
+            false => Ok(self.is_root().into()),
+        }
     }
 
-    pub(super) fn is_owner(&self, inode: &Inode) -> bool {
-        self.commands(inode) || self.caller.mapped || self.caller.uid == inode.uid
+    /// Whether the caller has a capability for the whole host. If that is unknown, root has it.
+    pub(super) fn is_capable(&self, capability: Capability) -> Result<bool, Stop> {
+        let verdict = match self.caller.checked {
+            true => self.ask(Question::Capable(capability))?,
+            false => Verdict::Unknown,
+        };
+        Ok(verdict == Verdict::Yes || verdict == Verdict::Unknown && self.is_root())
     }
 
-    /// Whether the caller has all the permissions in the mask.
+    /// Whether a capability lets the caller change the inode as its owner could. For root and for
+    /// mapped callers the kernel's check stands.
+    pub(super) fn overrides(&self, capability: Capability, inode: &Inode) -> Result<bool, Stop> {
+        Ok(self.is_root()
+            || self.caller.mapped
+            || self.capable_over(capability, inode)? == Verdict::Yes)
+    }
+
+    pub(super) fn is_owner(&self, inode: &Inode) -> Result<bool, Stop> {
+        Ok(self.caller.uid == inode.uid || self.overrides(Capability::Fowner, inode)?)
+    }
+
+    /// Whether the caller may have set-group-ID on an inode with these owners.
+    pub(super) fn keeps_set_gid(&self, inode: &Inode) -> Result<Verdict, Stop> {
+        if self.is_root() {
+            return Ok(Verdict::Yes);
+        }
+        match self.ask(Question::Member(inode.gid))? {
+            Verdict::Yes => Ok(Verdict::Yes),
+            member => Ok(member.max(self.capable_over(Capability::Fsetid, inode)?)),
+        }
+    }
+
+    /// Checks that the caller has all the permissions in the mask, unless a kernel has.
     pub(super) fn may(&self, inode: &Inode, mask: u8) -> Result<(), Stop> {
         if self.caller.checked {
             return Ok(());
@@ -61,7 +110,9 @@ impl Run<'_, '_, '_, '_> {
             READ | WRITE | if executable { SEARCH } else { 0 }
         } else if self.caller.uid == inode.uid {
             (bits >> 6) as u8
-        } else if self.group_matters(bits, mask) && self.is_member(inode.gid)? {
+        } else if self.group_matters(bits, mask)
+            && self.ask(Question::Member(inode.gid))? == Verdict::Yes
+        {
             (bits >> 3) as u8
         } else {
             bits as u8
@@ -77,28 +128,28 @@ impl Run<'_, '_, '_, '_> {
 
     /// Clears set-user-ID, and set-group-ID where it would give something away.
     pub(super) fn clear_setid(&self, inode: &mut Inode) -> Result<(), Stop> {
-        let bits = &mut inode.permissions;
-        *bits &= !SET_UID;
-        if *bits & SET_GID != 0 && (*bits & GROUP_EXECUTE != 0 || !self.is_member(inode.gid)?) {
-            *bits &= !SET_GID;
+        inode.permissions &= !SET_UID;
+        let bits = inode.permissions;
+        if bits & SET_GID != 0
+            && (bits & GROUP_EXECUTE != 0 || self.keeps_set_gid(inode)? != Verdict::Yes)
+        {
+            inode.permissions &= !SET_GID;
         }
         Ok(())
     }
 
     /// Whether the caller may take an entry out of the directory, as that of a directory or not.
     pub(super) fn may_remove(
-        &self,
-        dir: &Inode,
-        inode: &Inode,
+        &mut self,
+        parent: &Inode,
+        entry: Entry<'_>,
         as_directory: bool,
     ) -> Result<(), Stop> {
-        self.may(dir, WRITE | SEARCH)?;
-        may_alter(dir)?;
+        let Entry { dir, inode, .. } = entry;
+        self.may_in(dir, parent, WRITE | SEARCH)?;
+        may_alter(parent)?;
         may_alter(inode)?;
-        let sticky = dir.permissions & STICKY != 0 && !self.caller.checked;
-        if sticky && !self.is_owner(dir) && !self.is_owner(inode) {
-            return Err(OpError::NotPermitted.into());
-        }
+        self.check_sticky(parent, entry)?;
         match (as_directory, inode.kind == FileKind::Directory) {
             (true, false) => Err(OpError::NotDirectory.into()),
             (false, true) => Err(OpError::IsDirectory.into()),
@@ -121,7 +172,7 @@ impl Run<'_, '_, '_, '_> {
             return Ok((masked | SET_GID, parent.gid));
         }
         let given = masked & SET_GID != 0 && asked & GROUP_EXECUTE != 0;
-        let taken = given && !self.is_member(parent.gid)?;
+        let taken = given && self.keeps_set_gid(parent)? != Verdict::Yes;
         Ok((if taken { masked & !SET_GID } else { masked }, parent.gid))
     }
 }

@@ -6,15 +6,12 @@
 //! * A list that says no more than permissions do isn't kept.
 //! * What is made in a directory with a default list gets that list, without what its maker didn't
 //!   ask for; the umask doesn't count then. A directory gets the default list as its own, too.
-//!
-//! What this module deliberately doesn't know: who may do what by a list. That is for a platform
-//! that checks.
 
 use super::access::{SET_GID, WRITE};
 use super::xattrs::Stored;
 use super::{Run, Stop};
 use crate::client::acl::{Acl, AclKind, NoAcl};
-use crate::client::op::{OpError, Reply, XattrMode};
+use crate::client::op::{OpError, Reply, Verdict, XattrMode};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::lock::Mode;
@@ -36,7 +33,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// An inode's list, and where it is kept.
-    fn acl(
+    pub(super) fn acl(
         &mut self,
         ino: Ino,
         inode: &Inode,
@@ -73,7 +70,7 @@ impl Run<'_, '_, '_, '_> {
         if kind == AclKind::Access {
             new.permissions = inode.permissions & !0o777 | list.permissions();
             let set_gid = new.permissions & SET_GID != 0;
-            if set_gid && !self.commands(&inode) && !self.is_member(inode.gid)? {
+            if set_gid && self.keeps_set_gid(&inode)? != Verdict::Yes {
                 new.permissions &= !SET_GID;
             }
         }

@@ -5,7 +5,7 @@
 use super::access::{SET_GID, WRITE, may_add, may_alter};
 use super::read::attr;
 use super::{Run, Stop};
-use crate::client::op::{Handle, OpError, Reply, SetAttr, SetTime};
+use crate::client::op::{Capability, Handle, OpError, Question, Reply, SetAttr, SetTime, Verdict};
 use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, FileKind, Inode, Time};
 use crate::lock::Mode;
@@ -71,7 +71,6 @@ impl Run<'_, '_, '_, '_> {
 
     /// Changes an inode's fields, all but the extents behind its size.
     pub(super) fn set(&self, inode: &mut Inode, set: &SetAttr) -> Result<(), Stop> {
-        let commands = self.commands(inode) || self.caller.mapped;
         if let Some(size) = set.size {
             inode.data_version += u64::from(size != inode.size);
             inode.size = size;
@@ -82,14 +81,17 @@ impl Run<'_, '_, '_, '_> {
         }
         // A chown(2) with -1 twice comes as an empty request, and the kernel lets anybody ask.
         let keeps_owner =
-            *set == SetAttr::default() && (self.commands(inode) || self.caller.uid == inode.uid);
+            *set == SetAttr::default() && (self.is_root() || self.caller.uid == inode.uid);
         if (changes_owner(set) || keeps_owner) && inode.kind != FileKind::Directory {
             self.clear_setid(inode)?;
         }
         inode.uid = set.uid.unwrap_or(inode.uid);
         inode.gid = set.gid.unwrap_or(inode.gid);
         if let Some(permissions) = set.permissions {
-            let stays = permissions & SET_GID == 0 || commands || self.is_member(inode.gid)?;
+            // Where the groups are unknown the kernel's decision stands: it clears the bit itself.
+            let stays = permissions & SET_GID == 0
+                || self.caller.mapped
+                || self.keeps_set_gid(inode)? != Verdict::No;
             inode.permissions = if stays { permissions } else { permissions & !SET_GID };
         }
         let time = |set: Option<SetTime>, old: Time| match set {
@@ -104,22 +106,22 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    fn check_protection(&self, inode: &Inode, set: &SetAttr) -> Result<(), OpError> {
+    fn check_protection(&self, inode: &Inode, set: &SetAttr) -> Result<(), Stop> {
         if set.protection.is_some_and(|new| new != inode.protection) {
             if !self.fs.acls {
-                return Err(OpError::NotSupported);
+                return Err(OpError::NotSupported.into());
             }
-            if !self.is_root() {
-                return Err(OpError::NotPermitted);
+            if !self.is_capable(Capability::LinuxImmutable)? {
+                return Err(OpError::NotPermitted.into());
             }
         }
         if set.size.is_some() || set.permissions.is_some() || changes_owner(set) {
-            return may_alter(inode);
+            return Ok(may_alter(inode)?);
         }
         match (set.atime, set.mtime) {
             (None, None) if set.protection.is_some() => Ok(()),
-            (None, None) | (Some(SetTime::Now), Some(SetTime::Now)) => may_add(inode),
-            (_, _) => may_alter(inode),
+            (None, None) | (Some(SetTime::Now), Some(SetTime::Now)) => Ok(may_add(inode)?),
+            (_, _) => Ok(may_alter(inode)?),
         }
     }
 
@@ -130,8 +132,7 @@ impl Run<'_, '_, '_, '_> {
         handle: Option<Handle>,
         set: &SetAttr,
     ) -> Result<(), Stop> {
-        let owner = self.is_owner(inode);
-        let commands = self.commands(inode) || self.caller.mapped;
+        let owns = self.caller.uid == inode.uid;
         let refuse = |refused: bool| match refused {
             true => Err(Stop::Fail(OpError::NotPermitted)),
             false => Ok(()),
@@ -155,18 +156,22 @@ impl Run<'_, '_, '_, '_> {
             }
         }
         if let Some(uid) = set.uid {
-            refuse(!(commands || owner && uid == inode.uid))?;
+            refuse(!(owns && uid == inode.uid || self.overrides(Capability::Chown, inode)?))?;
         }
         if let Some(gid) = set.gid {
-            let may = commands || owner && (gid == inode.gid || self.is_member(gid)?);
-            refuse(!may)?;
+            // Where the groups are unknown the kernel's check of the new group stands.
+            let is_own_group =
+                owns && (gid == inode.gid || self.ask(Question::Member(gid))? != Verdict::No);
+            refuse(!(is_own_group || self.overrides(Capability::Chown, inode)?))?;
         }
-        refuse(set.permissions.is_some() && (set.permissions > Some(0o7777) || !owner))?;
+        if set.permissions.is_some() || set.protection.is_some() {
+            refuse(set.permissions > Some(0o7777) || !self.is_owner(inode)?)?;
+        }
         match (set.atime, set.mtime) {
             (None, None) => Ok(()),
-            (Some(SetTime::Now), Some(SetTime::Now)) if owner => Ok(()),
+            (Some(SetTime::Now), Some(SetTime::Now)) if owns => Ok(()),
             (Some(SetTime::Now), Some(SetTime::Now)) => self.may(inode, WRITE),
-            (_, _) => refuse(!owner),
+            (_, _) => refuse(!self.is_owner(inode)?),
         }
     }
 }

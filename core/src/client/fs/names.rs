@@ -11,8 +11,9 @@
 //!
 //! What this module deliberately doesn't know: what a kernel remembers.
 
-use super::access::{READ, SEARCH, STICKY, WRITE, may_add, may_alter};
+use super::access::{READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
 use super::read::{Found, attr, value_room};
+use super::recheck::Entry;
 use super::{ROOT, Run, Stop, Wait};
 use crate::client::op::{
     Attr, EntryWriter, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess, OpenHow, Reply,
@@ -25,6 +26,7 @@ use crate::format::item::{
 };
 use crate::format::key::{FIRST_POS, Key, LAST_POS, name_hash};
 use crate::lock::Mode;
+use crate::mutant::{Mutant, is_active};
 
 /// What is made, beside its name.
 struct Making<'a> {
@@ -74,6 +76,7 @@ impl Run<'_, '_, '_, '_> {
         let (_, found) = self.with_entry(dir, name, Mode::Read)?;
         let (found, inode) = found.ok_or(OpError::NotFound)?;
         self.fs.table.look_up(found.ino)?;
+        self.note_lookup(Entry { dir, ino: found.ino, inode: &inode });
         Ok(Reply::Entry(attr(found.ino, &inode)))
     }
 
@@ -138,12 +141,30 @@ impl Run<'_, '_, '_, '_> {
         exclusive: bool,
     ) -> Result<Reply, Stop> {
         if let Some(ino) = self.created_before(dir, name, exclusive)? {
+            if self.caller.checked && !is_active(Mutant::CreateOpensUnchecked) {
+                self.recheck_create(dir, ino, how)?;
+            }
             let handle = self.open(ino, how)?;
             let inode = self.inode(ino)?;
             self.fs.table.look_up(ino)?;
             return Ok(Reply::Created(attr(ino, &inode), handle));
         }
         self.make_open(dir, Some(name), mode)
+    }
+
+    /// Makes the checks that the kernel has skipped because it expects a new file.
+    fn recheck_create(&mut self, dir: Ino, ino: Ino, how: OpenHow) -> Result<(), Stop> {
+        if self.task.resized {
+            return Ok(());
+        }
+        if self.task.opened.is_none() {
+            let (parent, inode) = (self.directory(dir)?, self.inode(ino)?);
+            self.may_open_in(&parent, Entry { dir, ino, inode: &inode })?;
+        } else {
+            // The truncation has waited, perhaps without its locks.
+            self.lock_inodes(&[(ino, Mode::Write)])?;
+        }
+        self.may_open_found(ino, how)
     }
 
     /// Makes a regular file, with a name or without, and opens it.
@@ -212,7 +233,7 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::NotFound.into());
         }
         may_add(parent)?;
-        self.may(parent, WRITE)
+        self.may_in(dir, parent, WRITE | SEARCH)
     }
 
     /// The number for a new inode. Whoever only would have failed otherwise isn't told here.
@@ -446,7 +467,10 @@ impl Run<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         let (parent, found) = self.with_entry(dir, name, Mode::Write)?;
         let (found, inode) = found.ok_or(OpError::NotFound)?;
-        self.may_remove(&parent, &inode, as_directory)?;
+        let entry = Entry { dir, ino: found.ino, inode: &inode };
+        let allowed = self.may_remove(&parent, entry, as_directory);
+        self.note_refusal(allowed, entry);
+        allowed?;
         if as_directory && inode.size != 0 {
             return Err(OpError::NotEmpty.into());
         }
@@ -512,13 +536,7 @@ impl Run<'_, '_, '_, '_> {
         } else if how.access.writes() {
             may_add(&inode)?;
         }
-        let mask = match how.access {
-            OpenAccess::Read => READ,
-            OpenAccess::Write | OpenAccess::Append => WRITE,
-            OpenAccess::ReadWrite | OpenAccess::ReadAppend => READ | WRITE,
-            OpenAccess::Execute => SEARCH,
-        };
-        self.may(&inode, if how.truncate { mask | WRITE } else { mask })?;
+        self.may(&inode, open_mask(how))?;
         let size = if how.truncate { 0 } else { inode.size };
         self.task.seen = Some(Seen { size, ..(&inode).into() });
         if how.truncate {

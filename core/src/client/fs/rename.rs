@@ -10,6 +10,7 @@
 use super::access::{SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
 use super::read::Found;
+use super::recheck::Entry;
 use super::{Pair, ROOT, Run, Stop, Walk};
 use crate::client::op::{OpError, RenameMode, Reply};
 use crate::format::Ino;
@@ -41,6 +42,14 @@ struct Seen {
     replaced: Option<(Found, Inode)>,
     /// The number of the whiteout that is to be left.
     whiteout: Option<Ino>,
+}
+
+impl Seen {
+    /// The entry that is moved, and the one that it replaces.
+    fn entries<'s>(&'s self, names: &Names<'_>) -> (Entry<'s>, Option<Entry<'s>>) {
+        let entry = |dir, (found, inode): &'s (Found, Inode)| Entry { dir, ino: found.ino, inode };
+        (entry(names.dir, &self.moved), self.replaced.as_ref().map(|it| entry(names.to_dir, it)))
+    }
 }
 
 fn is_directory(inode: &Inode) -> bool {
@@ -131,6 +140,10 @@ impl Run<'_, '_, '_, '_> {
         let found = found.ok_or(OpError::NotFound)?;
         names.mode.check(replaced.is_some())?;
         let same = replaced.is_some_and(|replaced| replaced.ino == found.ino);
+        if same {
+            self.may_in(names.dir, &source, SEARCH)?;
+            self.may_in(names.to_dir, &target, SEARCH)?;
+        }
         Ok((!same).then_some((found, replaced)))
     }
 
@@ -149,33 +162,39 @@ impl Run<'_, '_, '_, '_> {
             None => None,
         };
         let seen = Seen { source, target, moved: (found, moved), replaced, whiteout };
-        self.check_rename(names, &seen)?;
+        let allowed = self.check_rename(names, &seen);
+        let (moved, replaced) = seen.entries(names);
+        for entry in [Some(moved), replaced].into_iter().flatten() {
+            self.note_refusal(allowed, entry);
+        }
+        allowed?;
         self.apply_rename(names, &seen)
     }
 
-    fn check_rename(&self, names: &Names<'_>, seen: &Seen) -> Result<(), Stop> {
-        let (_, moved) = &seen.moved;
-        let moves_directory = is_directory(moved);
+    fn check_rename(&mut self, names: &Names<'_>, seen: &Seen) -> Result<(), Stop> {
+        let (moved, replaced) = seen.entries(names);
+        let moves_directory = is_directory(moved.inode);
         let exchange = names.mode == RenameMode::Exchange;
         self.may_remove(&seen.source, moved, moves_directory)?;
         may_add(&seen.target)?;
-        match &seen.replaced {
+        match replaced {
             None if seen.target.nlink == 0 => return Err(OpError::NotFound.into()),
-            None => self.may(&seen.target, WRITE | SEARCH)?,
-            Some((_, other)) => {
-                let as_directory = if exchange { is_directory(other) } else { moves_directory };
+            None => self.may_in(names.to_dir, &seen.target, WRITE | SEARCH)?,
+            Some(other) => {
+                let as_directory =
+                    if exchange { is_directory(other.inode) } else { moves_directory };
                 self.may_remove(&seen.target, other, as_directory)?;
             }
         }
         if names.dir != names.to_dir {
             if moves_directory {
-                self.may(moved, WRITE)?;
+                self.may_reparent(moved)?;
             }
-            if let Some((_, other)) = &seen.replaced
+            if let Some(other) = replaced
                 && exchange
-                && is_directory(other)
+                && is_directory(other.inode)
             {
-                self.may(other, WRITE)?;
+                self.may_reparent(other)?;
                 if seen.source.nlink >= LINKS_MAX {
                     return Err(OpError::TooManyLinks.into());
                 }

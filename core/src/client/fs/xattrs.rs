@@ -11,7 +11,7 @@ use super::access::{READ, STICKY, WRITE, may_add, may_alter};
 use super::read::value_room;
 use super::{Run, Stop};
 use crate::client::acl::AclKind;
-use crate::client::op::{OpError, Reply, VALUE_BYTES_MAX, XattrMode};
+use crate::client::op::{Capability, OpError, Reply, VALUE_BYTES_MAX, XattrMode};
 use crate::format::Ino;
 use crate::format::item::VALUE_BYTES_MAX as PART_BYTES;
 use crate::format::item::{FileKind, Inode, ValueBuf, Xattr, XattrHead, XattrName};
@@ -61,7 +61,7 @@ impl Run<'_, '_, '_, '_> {
             b"user." => {
                 allowed(matches!(inode.kind, FileKind::Regular | FileKind::Directory))?;
                 let sticky = inode.kind == FileKind::Directory && inode.permissions & STICKY != 0;
-                allowed(!(sticky && mask == WRITE) || self.is_owner(inode))?;
+                allowed(!(sticky && mask == WRITE) || self.is_owner(inode)?)?;
                 self.may(inode, mask)?;
             }
             TRUSTED => allowed(self.is_privileged())?,
@@ -70,7 +70,7 @@ impl Run<'_, '_, '_, '_> {
                 if inode.kind == FileKind::Symlink {
                     return Err(OpError::NotSupported.into());
                 }
-                allowed(mask == READ || self.is_owner(inode))?;
+                allowed(mask == READ || self.is_owner(inode)?)?;
             }
             SYSTEM => return Err(OpError::NotSupported.into()),
             _ => {
@@ -254,7 +254,7 @@ impl Run<'_, '_, '_, '_> {
                 return Err(OpError::Io.into());
             };
             let head = XattrHead::parse(item.value)?;
-            if self.is_root() || !head.name.bytes().starts_with(TRUSTED) {
+            if !head.name.bytes().starts_with(TRUSTED) || self.is_capable(Capability::SysAdmin)? {
                 self.list_name(head.name)?;
             }
             self.task.cursor = Some(Key::xattr(ino, hash, id, u8::MAX));

@@ -103,7 +103,11 @@ impl Mount<'_> {
 
     /// A request has come. It waits if it begins the walk of a thread that was turned back.
     pub(super) fn hold_back(&mut self, at: usize) {
-        let request = &self.slots.body(at).request;
+        let Body { request, task, .. } = self.slots.body(at);
+        let pid = request.caller.pid;
+        if pid != 0 && !self.turned_back.has(pid) && !self.turned_back.0.is_full() {
+            task.mark_first_attempt();
+        }
         let walks = matches!(request.op, Op::Getattr { .. } | Op::Lookup { .. });
         let turned = self.turned_back.0.iter_mut().find(|at| at.pid == request.caller.pid);
         if let Some(dirs) = turned.and_then(|turned| turned.from.take())
@@ -114,6 +118,19 @@ impl Mount<'_> {
         }
     }
 
+    /// The thread whose kernel repeats a call that changes names, after this result.
+    pub(super) fn retrier(&mut self, at: usize, result: &Result<Reply, OpError>) -> Option<u32> {
+        let request = &self.slots.body(at).request;
+        let is_repeated = *result == Err(OpError::Stale) && request.op.changed_dirs() != [None; 2];
+        (is_repeated && request.caller.pid != 0).then_some(request.caller.pid)
+    }
+
+    /// Records that the thread's call has used its one retry.
+    pub(super) fn expect_retry(&mut self, now: Instant, pid: u32) {
+        // While the list is full, every request counts as a possible retry.
+        let _ = self.turned_back.0.push_back(Turned { pid, at: now, from: None });
+    }
+
     /// This operation is over. If it was repeated, its thread may be turned back again.
     pub(super) fn note_repeated(&mut self, at: usize) {
         let Mount { turned_back, slots, .. } = self;
@@ -121,7 +138,8 @@ impl Mount<'_> {
             return;
         }
         let request = &slots.body(at).request;
-        if request.op.changed_dirs() != [None; 2] {
+        // A repeated CREATE whose name exists by now arrives as OPEN.
+        if request.op.changed_dirs() != [None; 2] || matches!(request.op, Op::Open { .. }) {
             turned_back.0.retain(|turned| turned.pid != request.caller.pid);
         }
     }

@@ -79,7 +79,7 @@ pub(super) enum Stage {
     Said,
     /// The platform moves data.
     Moving,
-    /// The platform looks up a group.
+    /// The platform answers a question about the caller.
     Asking,
 }
 
@@ -89,7 +89,7 @@ pub(super) enum Stage {
 pub(super) enum Say {
     Done(Result<Reply, OpError>),
     Transfer(Transfer),
-    AskMember(u32),
+    Ask(op::Question),
 }
 
 /// Whether somebody still waits for the answer.

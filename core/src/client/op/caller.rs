@@ -1,89 +1,130 @@
-//! Who asks, and what is known of his groups.
+//! The caller of a request, and the questions that the core asks the platform about it.
 
 use heapless::Vec;
 
-/// Most groups that one request can depend on: of the directories and inodes it names, and the new
-/// group of a change.
-pub const MEMBERS_MAX: usize = 6;
+/// Most questions that are asked for one request. Any further one counts as
+/// [`Unknown`](Verdict::Unknown).
+pub const QUESTIONS_MAX: usize = 12;
 
-/// Who asks: the credentials that count for files (`fsuid`, `fsgid`).
+/// The credentials of a request that count for files (`fsuid`, `fsgid`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     /// User.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Thread, for the platform to find the other groups by. 0 when the kernel itself asks.
+    /// The calling thread, or 0 if the platform cannot identify it.
     pub pid: u32,
-    /// What is known of the supplementary groups.
-    pub groups: Groups,
-    /// The platform has checked what the caller may do, but for what only an owner may.
+    /// The platform's answers so far.
+    pub verdicts: Verdicts,
+    /// A kernel has checked the call, against the inodes that it saw.
     pub checked: bool,
-    /// The platform vouches that the caller may do with what belongs to this user and this group
-    /// all that user 0 may.
-    pub vouched: Option<(u32, u32)>,
-    /// The caller may see owners through a map that only the platform knows, which has therefore
-    /// checked what only an owner may, too.
+    /// The caller may see owners through an ID map that only the kernel knows, so `uid` and `gid`
+    /// cannot be compared with those of an inode.
     pub mapped: bool,
 }
 
 impl Caller {
-    /// A caller whom nobody has checked, and of whose other groups nothing is known yet.
+    /// A caller that the core alone checks.
     #[must_use]
     pub const fn new(uid: u32, gid: u32, pid: u32) -> Caller {
-        Caller {
-            uid,
-            gid,
-            pid,
-            groups: Groups { known: Vec::new() },
-            checked: false,
-            vouched: None,
-            mapped: false,
-        }
+        Caller { uid, gid, pid, verdicts: Verdicts(Vec::new()), checked: false, mapped: false }
     }
 
-    /// The same of a caller whom the platform has checked.
+    /// A caller that a kernel has checked.
     #[must_use]
     pub const fn checked(uid: u32, gid: u32, pid: u32) -> Caller {
-        Caller {
-            uid,
-            gid,
-            pid,
-            groups: Groups { known: Vec::new() },
-            checked: true,
-            vouched: None,
-            mapped: false,
-        }
+        Caller { uid, gid, pid, verdicts: Verdicts(Vec::new()), checked: true, mapped: false }
     }
 
-    /// Whether the group is one of the caller's; [`None`] while that must be asked.
+    /// The answer to a question; [`None`] while the platform must be asked.
     #[must_use]
-    pub fn is_member(&self, gid: u32) -> Option<bool> {
-        if self.gid == gid { Some(true) } else { self.groups.contain(gid) }
+    pub fn verdict(&self, question: Question) -> Option<Verdict> {
+        if question == Question::Member(self.gid) {
+            return Some(Verdict::Yes);
+        }
+        let known = self.verdicts.0.iter().find(|(asked, _)| *asked == question);
+        known.map(|(_, verdict)| *verdict).or(self.verdicts.0.is_full().then_some(Verdict::Unknown))
     }
 }
 
-/// What is known of a caller's supplementary groups.
+/// A Linux capability, with its number in `linux/capability.h`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Capability {
+    /// `CAP_CHOWN`.
+    Chown = 0,
+    /// `CAP_DAC_OVERRIDE`.
+    DacOverride = 1,
+    /// `CAP_DAC_READ_SEARCH`.
+    DacReadSearch = 2,
+    /// `CAP_FOWNER`.
+    Fowner = 3,
+    /// `CAP_FSETID`.
+    Fsetid = 4,
+    /// `CAP_LINUX_IMMUTABLE`.
+    LinuxImmutable = 9,
+    /// `CAP_SYS_ADMIN`.
+    SysAdmin = 21,
+}
+
+/// A fact that a permission check depends on and that a request does not carry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Question {
+    /// Whether this is one of the caller's supplementary groups.
+    Member(u32),
+    /// Whether the caller has the capability in the mount's own user namespace.
+    Capable(Capability),
+    /// Whether the caller has the capability in a user namespace that maps this user and this
+    /// group, the owners of an inode.
+    CapableOver(Capability, u32, u32),
+    /// Whether the host's `fs.protected_regular` is at least this.
+    ProtectedRegular(u8),
+}
+
+/// A truth value that may be unknown. `min` is conjunction and `max` is disjunction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// False.
+    No,
+    /// The platform cannot see the caller's credentials.
+    Unknown,
+    /// True.
+    Yes,
+}
+
+impl From<bool> for Verdict {
+    fn from(holds: bool) -> Verdict {
+        if holds { Verdict::Yes } else { Verdict::No }
+    }
+}
+
+impl core::ops::Not for Verdict {
+    type Output = Verdict;
+
+    fn not(self) -> Verdict {
+        match self {
+            Verdict::No => Verdict::Yes,
+            Verdict::Unknown => Verdict::Unknown,
+            Verdict::Yes => Verdict::No,
+        }
+    }
+}
+
+/// The answers given for one request. None is ever dropped, so a request that runs again from the
+/// top asks each question once and ends.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Groups {
-    known: Vec<(u32, bool), MEMBERS_MAX>,
-}
+pub struct Verdicts(Vec<(Question, Verdict), QUESTIONS_MAX>);
 
-impl Groups {
-    /// Whether the caller is in this group, if that was told.
-    #[must_use]
-    pub fn contain(&self, gid: u32) -> Option<bool> {
-        self.known.iter().find(|(known, _)| *known == gid).map(|(_, member)| *member)
+impl Verdicts {
+    /// Records the answer to the question that the core has asked.
+    pub fn record(&mut self, question: Question, verdict: Verdict) {
+        let recorded = self.0.push((question, verdict));
+        debug_assert!(recorded.is_ok(), "nothing is asked without room for the answer");
     }
 
-    /// Takes note of an answer. The oldest is dropped for it when there are too many, which takes
-    /// an inode whose group changes while the request waits; the core then asks again.
-    pub fn tell(&mut self, gid: u32, member: bool) {
-        self.known.retain(|(known, _)| *known != gid);
-        if self.known.is_full() {
-            self.known.remove(0);
-        }
-        let told = self.known.push((gid, member));
-        debug_assert!(told.is_ok());
+    /// How many more questions can be asked.
+    #[must_use]
+    pub fn room(&self) -> usize {
+        QUESTIONS_MAX - self.0.len()
     }
 }

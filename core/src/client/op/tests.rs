@@ -77,18 +77,16 @@ proptest! {
 }
 
 #[test]
-fn groups_are_asked_once_and_forgotten_oldest_first() {
+fn questions_past_the_limit_are_unknown() {
     let mut caller = Caller::new(1000, 100, 1);
-    assert_eq!(caller.is_member(100), Some(true));
-    assert_eq!(caller.is_member(5), None);
-    for gid in 0..=MEMBERS_MAX as u32 {
-        caller.groups.tell(gid, gid % 2 == 0);
+    assert_eq!(caller.verdict(Question::Member(100)), Some(Verdict::Yes));
+    for gid in 0..QUESTIONS_MAX as u32 {
+        assert_eq!(caller.verdict(Question::Member(gid)), None);
+        caller.verdicts.record(Question::Member(gid), (gid % 2 == 0).into());
     }
-    assert_eq!(caller.is_member(0), None);
-    assert_eq!(caller.is_member(1), Some(false));
-    assert_eq!(caller.is_member(6), Some(true));
-    caller.groups.tell(1, true);
-    assert_eq!(caller.is_member(1), Some(true));
+    assert_eq!(caller.verdict(Question::Member(0)), Some(Verdict::Yes));
+    assert_eq!(caller.verdict(Question::Member(1)), Some(Verdict::No));
+    assert_eq!(caller.verdict(Question::Member(99)), Some(Verdict::Unknown));
 }
 
 #[test]

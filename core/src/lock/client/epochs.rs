@@ -35,6 +35,19 @@ impl LockClient<'_> {
         Some(Epochs { since: granted.max(self.copies_since), now: Epoch(self.refresh) })
     }
 
+    /// The current epoch.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        Epoch(self.refresh)
+    }
+
+    /// Whether a lock that is in use was granted in this epoch or earlier, so that no other client
+    /// has changed anything under it since.
+    #[must_use]
+    pub fn is_held_since(&self, name: &LockName, epoch: Epoch) -> bool {
+        self.table.find(name).is_some_and(|at| self.locks[at as usize].refresh <= epoch.0)
+    }
+
     /// File data have changed behind the keeper's back: no copy holds any more.
     pub fn outdate_copies(&mut self) {
         if !is_active(Mutant::AheadOutlivesZeroing) {

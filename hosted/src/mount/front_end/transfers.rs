@@ -100,16 +100,9 @@ impl<H: CoreHandle> FrontEnd<H> {
                 let data = data.take().ok_or(Missing::Data)?;
                 Ok((*base.get_or_insert(first), Data::Bytes(data)))
             }
-            Some(
-                What::Plain
-                | What::Lock
-                | What::Lookup
-                | What::Name
-                | What::Attributes(_)
-                | What::Owner { .. }
-                | What::Sized(_),
-            )
-            | None => Err(Missing::Data),
+            Some(What::Plain | What::Lock | What::Lookup | What::Name | What::Sized(_)) | None => {
+                Err(Missing::Data)
+            }
         }
     }
 

@@ -45,7 +45,17 @@ fn file(size: u64, changed: i64) -> Attr {
 fn operation(host: u16, op: Op, (begun, ended): (u64, u64), outcome: Outcome) -> Operation {
     let mount = Life { host: HostId(host), number: 1 };
     let (now, data) = (at(begun as i64), b"data".to_vec());
-    Operation { mount, op, data, now, room: None, begun, ended, outcome }
+    Operation {
+        mount,
+        user: crate::model::User::ROOT,
+        op,
+        data,
+        now,
+        room: None,
+        begun,
+        ended,
+        outcome,
+    }
 }
 
 fn known(reply: Reply) -> Outcome {

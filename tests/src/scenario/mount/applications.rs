@@ -15,7 +15,7 @@ use crate::kernel::calls::{File, OpenFlags, Path, Process};
 use crate::kernel::history::{History, Life};
 use crate::kernel::threads::Threads;
 use crate::kernel::{Counts, Failure, Kernel, Pid, Signal};
-use crate::platform::Platform;
+use crate::platform::{Platform, Visibility};
 use crate::rng::{Chance, Rng};
 use crate::time::{MICRO, Time};
 use crate::trace::HostId;
@@ -29,6 +29,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+
+mod contention;
 
 /// Processes of each mount.
 const PROCESSES: usize = 4;
@@ -94,6 +96,16 @@ struct Seat {
     boots: u32,
     mounted: Option<Mounted>,
     lives: u32,
+    visibility: Visibility,
+}
+
+/// The calls that processes make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Calls {
+    /// Root makes calls of all kinds.
+    Root,
+    /// Several users race for names.
+    Users { changes_modes: bool },
 }
 
 struct Mounted {
@@ -115,6 +127,7 @@ pub struct Applications {
     rng: Rng,
     mishaps: Mishaps,
     pids: u32,
+    calls: Calls,
     seen: Rc<RefCell<Seen>>,
 }
 
@@ -127,8 +140,26 @@ impl Applications {
         mishaps: Mishaps,
         seen: Rc<RefCell<Seen>>,
     ) -> Applications {
-        let seat = |host| Seat { host, boots: 0, mounted: None, lives: 0 };
-        Applications { seats: hosts.map(seat).collect(), rng, mishaps, pids: 0, seen }
+        let seat =
+            |host| Seat { host, boots: 0, mounted: None, lives: 0, visibility: Visibility::Full };
+        Applications {
+            seats: hosts.map(seat).collect(),
+            rng,
+            mishaps,
+            pids: 0,
+            calls: Calls::Root,
+            seen,
+        }
+    }
+
+    /// The same with several users, of which each mount sees this much.
+    #[must_use]
+    pub fn with_users(mut self, visibilities: &[Visibility]) -> Applications {
+        self.seats.iter_mut().zip(visibilities).for_each(|(seat, it)| seat.visibility = *it);
+        let changes_modes = visibilities.iter().all(|it| *it == Visibility::Full);
+        self.calls = Calls::Users { changes_modes };
+        self.seen.borrow().history.borrow_mut().share_directories();
+        self
     }
 
     fn drive(&mut self, world: &mut World, at: usize) {
@@ -176,6 +207,7 @@ impl Applications {
             let rng = Rng::new(self.rng.number());
             let application = Application {
                 process,
+                calls: self.calls,
                 rng: RefCell::new(rng),
                 seen: Rc::clone(&self.seen),
                 files: RefCell::new(Vec::new()),
@@ -228,7 +260,10 @@ impl Applications {
         kernel.set_clock(clock.1);
         kernel.tick();
         if world.guest(seat.host).is_some_and(|platform| kernel.has_news(platform)) {
-            world.with(seat.host, |platform: &mut Platform, now| kernel.exchange(platform, now));
+            world.with(seat.host, |platform: &mut Platform, now| {
+                platform.visibility = seat.visibility;
+                kernel.exchange(platform, now);
+            });
         }
         mounted.threads.run(&kernel.moves());
         let mut seen = self.seen.borrow_mut();
@@ -278,6 +313,7 @@ impl Workload for Applications {
 /// What a process runs.
 struct Application {
     process: Process,
+    calls: Calls,
     rng: RefCell<Rng>,
     seen: Rc<RefCell<Seen>>,
     /// What it has open, and in which round it was opened.
@@ -301,7 +337,10 @@ impl Application {
             }
             self.process.play(Some(round));
             let calm = self.seen.borrow().calm.is_some();
-            let result = self.call(round).await;
+            let result = match self.calls {
+                Calls::Root => self.call(round).await,
+                Calls::Users { changes_modes } => self.contend(round, changes_modes).await,
+            };
             let mut seen = self.seen.borrow_mut();
             match result {
                 Ok(()) => *seen.calls.entry(host).or_default() += 1,
@@ -325,7 +364,8 @@ impl Application {
         }
         if history.borrow_mut().is_to_be_made(round) {
             self.process.play(None);
-            let made = self.process.mkdir(&root_of(round)).await;
+            let maker = self.process.with_mode(history.borrow().dir_permissions());
+            let made = maker.mkdir(&root_of(round)).await;
             let life = self.process.kernel().life();
             let made = made.ok().map(|attr| (attr.ino, attr.crtime));
             history.borrow_mut().made(round, life, made);
@@ -547,6 +587,11 @@ impl Checker for Linearizable {
         vec![
             ("system calls", done + failed),
             ("system calls failed", failed),
+            (
+                "system calls denied",
+                seen.failures(OpError::AccessDenied) + seen.failures(OpError::NotPermitted),
+            ),
+            ("system calls failed as stale", seen.failures(OpError::Stale)),
             ("processes killed", seen.kills),
             ("connections cut", seen.cuts),
             ("rounds linearizable", checked.rounds),

@@ -1,0 +1,58 @@
+//! Several users on several hosts that race for a few names in a sticky directory.
+//!
+//! # Invariants
+//!
+//! * No call succeeds that no serial order would allow: the history check runs each request that
+//!   changes names, modes or owners with its caller's credentials.
+//! * In half of the seeds some mounts cannot see their callers' credentials. Such a mount leaves
+//!   access to the parent directory to its kernel, so these seeds change no modes or owners.
+//!
+//! Only signals disturb the calls. The scenario `mount` has the faults.
+
+use crate::faults::FaultSet;
+use crate::platform::{self, Visibility};
+use crate::rng::Rng;
+use crate::scenario::Scenario;
+use crate::scenario::mount::applications::{Applications, Linearizable, Mishaps, Seen};
+use crate::scenario::mount::{Mounting, Serving, formatted};
+use crate::time::MINUTE;
+use crate::world::World;
+use outrider_core::client::mount::MountLimits;
+use outrider_core::lock::client::beliefs::CALM;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The scenario.
+pub const SCENARIO: Scenario = Scenario {
+    name: "permissions",
+    demands: || FaultSet::of(&[]),
+    demanded_work: &[],
+    goals: &[],
+    fault_goal: None,
+    world,
+    faulty: Duration::from_secs(20),
+    settles_within: MINUTE.saturating_mul(6),
+};
+
+fn world(seed: u64) -> World {
+    let (image, volume) = formatted(1);
+    let mut world = World::calm(seed, image);
+    world.add_host("server", Serving::new(0, volume));
+    let mut limits = MountLimits::small();
+    if seed & 2 != 0 {
+        // The kernels cache names and attributes.
+        (limits.locks.valid, limits.locks.calm_max) = (platform::TIMING.lease / 10, CALM);
+    }
+    let hosts = [(); 3].map(|()| world.add_host("mount", Mounting::new(volume, limits)));
+    let visibilities = match seed & 1 {
+        0 => [Visibility::Full; 3],
+        _ => [Visibility::Full, Visibility::NoThread, Visibility::Mapped],
+    };
+    let seen = Rc::new(RefCell::new(Seen::default()));
+    let rng = Rng::new(seed).fork("applications");
+    let applications = Applications::new(hosts.into_iter(), rng, Mishaps::SIGNALS, seen.clone());
+    world.set_workload(applications.with_users(&visibilities));
+    world.add_checker(Linearizable::new(seen, true));
+    world
+}
