@@ -247,6 +247,20 @@ mutants! {
     CloseAwaitsLostLeader,
     /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
     VacancyBeforeWelcome,
+    /// The server lends the delete reserve for any purpose.
+    GrowthUsesReserve,
+    /// A mount adds metadata with blocks that it was lent from the delete reserve.
+    ReserveServesGrowth,
+    /// A mount makes changes for which it holds no blocks.
+    DirtyWithoutBlocks,
+    /// A loan that finds no space starts no compaction.
+    GarbageKept,
+    /// Short free extents are not lent for runs.
+    FragmentsUnused,
+    /// Speculative preallocation is neither limited nor reclaimed.
+    PreallocationKept,
+    /// statfs reports the server's numbers without the mount's own changes.
+    StatfsOmitsOwnChanges,
 }
 
 #[cfg(any(test, outrider_mutants))]

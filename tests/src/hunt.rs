@@ -252,6 +252,13 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::FreeingIgnored => {
             (None, Told::Test("a_refusal_while_space_is_being_freed_is_noticed"))
         }
+        Mutant::GrowthUsesReserve
+        | Mutant::ReserveServesGrowth
+        | Mutant::DirtyWithoutBlocks
+        | Mutant::GarbageKept
+        | Mutant::FragmentsUnused
+        | Mutant::PreallocationKept => (None, Told::Test("full_volume_mutants_are_caught")),
+        Mutant::StatfsOmitsOwnChanges => (None, Told::Test("full_volume_mutants_are_caught")),
         Mutant::ChecksumSkipped => (None, Told::Test("a_skipped_checksum_is_noticed")),
         Mutant::NamesakeProvesGone => {
             (None, Told::Test("a_copy_taken_for_a_later_boot_is_noticed"))
