@@ -112,6 +112,50 @@ impl FreeSpace {
         Ok(found)
     }
 
+    /// The longest free extent with fewer than this many blocks.
+    pub fn find_shorter(
+        &self,
+        blocks: u64,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<Option<Extent>, Stop> {
+        self.find_up_to(LengthKey::at_least(blocks), cache, pins)
+    }
+
+    /// The free blocks in extents of at least `length` blocks. Counting stops at `enough`, so it
+    /// visits at most `enough / length + 1` extents.
+    pub fn count_long(
+        &self,
+        length: u64,
+        enough: u64,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<u64, Stop> {
+        let (mut count, mut key) = (0, LengthKey::at_least(u64::MAX));
+        while count < enough
+            && let Some(extent) = self.find_up_to(key, cache, pins)?
+            && extent.len() >= length
+        {
+            count += extent.len();
+            key = LengthKey { last: (extent.last().0 - 1).into(), ..LengthKey::of(&extent) };
+        }
+        Ok(count)
+    }
+
+    /// The extent with the highest key by length that is not above this one.
+    fn find_up_to(
+        &self,
+        key: LengthKey,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<Option<Extent>, Stop> {
+        let mark = pins.mark();
+        let found = self.by_length.prev(key.as_bytes(), cache, pins)?;
+        let found = found.map(|item| self.length_key(item.key)).transpose()?;
+        pins.drop_to(mark);
+        Ok(found)
+    }
+
     fn length_key(&self, key: &[u8]) -> Result<Extent, Stop> {
         let corrupt = |what| Error::Corrupt { blkno: self.by_length.root().node.blkno(), what };
         let key = LengthKey::ref_from_bytes(key).map_err(|_| corrupt(Corruption::Bounds))?;

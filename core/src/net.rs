@@ -76,7 +76,7 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_ONE_DEVICE,
+    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -124,7 +124,11 @@ impl Cluster {
             key,
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
-            features: FEATURE_ONE_DEVICE | FEATURE_CARDS | FEATURE_FILE_LOCKS | FEATURE_HOLDERS,
+            features: FEATURE_ONE_DEVICE
+                | FEATURE_CARDS
+                | FEATURE_FILE_LOCKS
+                | FEATURE_HOLDERS
+                | FEATURE_LOAN_PURPOSE,
             features_required: 0,
             server: Incarnation([0; 16]),
         }

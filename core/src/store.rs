@@ -44,6 +44,7 @@ pub mod edits;
 pub mod gone;
 pub mod kept;
 pub mod loans;
+pub mod reserves;
 pub mod settle;
 pub mod takeover;
 pub mod trees;
@@ -168,6 +169,8 @@ pub struct Store<'m> {
     commit: CommitNo,
     takeover: [u64; TAKEOVER_ROUNDS],
     settling: Settling,
+    /// See [`freed_blocks`](Self::freed_blocks).
+    freed_blocks: u64,
     /// Those who led before this term.
     earlier: Earlier,
     /// What the next commit may write, once this one's blocks are written.
@@ -248,6 +251,7 @@ impl<'m> Store<'m> {
             commit: CommitNo(0),
             takeover: [0; TAKEOVER_ROUNDS],
             settling: Settling::default(),
+            freed_blocks: 0,
             earlier: Earlier::default(),
             reserve: Reserve::new(),
             takeover_job: TakeoverJob::default(),
@@ -432,7 +436,18 @@ impl<'m> Store<'m> {
         if let Some(lists) = edits.freed_lists() {
             self.settling.count_lists(lists);
         }
+        self.freed_blocks = match self.trees.freed.is_empty() {
+            true => 0,
+            false => edits.count_freed(self.freed_blocks),
+        };
         Ok(())
+    }
+
+    /// An estimate of the blocks that are freed and not yet in the free trees. It omits what
+    /// earlier terms and the ends of commits have freed.
+    #[must_use]
+    pub fn freed_blocks(&self) -> u64 {
+        self.freed_blocks
     }
 
     /// Forgets the term and all it changed; what is durable is found again by [`load`](Self::load).
@@ -449,6 +464,7 @@ impl<'m> Store<'m> {
         (self.commit_wanted, self.exhausted, self.runnable) = (false, false, false);
         self.term = Term::NONE;
         (self.settling, self.earlier) = (Settling::default(), Earlier::default());
+        self.freed_blocks = 0;
         self.reserve.clear();
         self.kept.reset();
         self.cache.space().keep_to(0);

@@ -82,7 +82,7 @@
 //! decision is taken, in the core.
 
 use crate::scenario::stories::{self, Story, journals};
-use crate::scenario::{Scenario, mount, permissions, readers, register, server, storm};
+use crate::scenario::{Scenario, full, mount, permissions, readers, register, server, storm};
 use outrider_core::mutant::Mutant;
 
 /// Where the story of a mistake is told.
@@ -257,7 +257,9 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::DirtyWithoutBlocks
         | Mutant::GarbageKept
         | Mutant::FragmentsUnused
-        | Mutant::PreallocationKept => (None, Told::Test("full_volume_mutants_are_caught")),
+        | Mutant::PreallocationKept => {
+            (Some((&full::SCENARIO, 60)), Told::Test("full_volume_mutants_are_caught"))
+        }
         Mutant::StatfsOmitsOwnChanges => (None, Told::Test("full_volume_mutants_are_caught")),
         Mutant::ChecksumSkipped => (None, Told::Test("a_skipped_checksum_is_noticed")),
         Mutant::NamesakeProvesGone => {

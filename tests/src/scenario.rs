@@ -10,6 +10,7 @@ mod caller;
 pub mod copies;
 pub mod counter;
 pub mod crowd;
+pub mod full;
 pub mod mount;
 mod operator;
 pub mod outage;
@@ -57,6 +58,7 @@ pub const ALL: &[Scenario] = &[
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,
+    full::SCENARIO,
 ];
 
 /// What came of a run.

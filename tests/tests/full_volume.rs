@@ -14,6 +14,7 @@ use outrider_core::server::Server;
 use outrider_tests::model::walk::Executes;
 use outrider_tests::model::{Asked, User};
 use outrider_tests::rng::Rng;
+use outrider_tests::scenario::full::{self, Filler, Plan};
 use outrider_tests::scenario::mount::{Shown, calm_with};
 use outrider_tests::trace::HostId;
 use outrider_tests::world::World;
@@ -349,4 +350,121 @@ fn blocks_that_idle_mounts_have_are_there_for_others() {
     let (alone, beside_others) = (written(0), written(IDLE));
     println!("{alone} blocks written alone, {beside_others} beside {IDLE} idle mounts");
     assert!(beside_others + u64::from(IDLE) * KEPT_EACH >= alone, "{beside_others} of {alone}");
+}
+
+/// What the scenario `full` finds wrong with this plan.
+fn violation(plan: Plan) -> Option<String> {
+    let report = full::SCENARIO.run(&mut full::world(1, plan));
+    report.violation.map(|violation| violation.what)
+}
+
+/// Hard links free little when they are removed, and another user takes what they free.
+fn links_with_refill() -> Plan {
+    Plan { refills: true, large_transactions: true, ..Plan::plain(Filler::Links) }
+}
+
+fn names_in_fragments() -> Plan {
+    Plan { fragments: true, room: 1600, ..Plan::plain(Filler::Attributes) }
+}
+
+fn logs_after_crash() -> Plan {
+    Plan { mounts: 2, room: 3000, mount_crashes: true, ..Plan::plain(Filler::Logs) }
+}
+
+#[test]
+fn volume_full_of_metadata_can_be_emptied() {
+    assert_eq!(violation(links_with_refill()), None);
+}
+
+#[test]
+fn fragments_of_free_space_serve_new_metadata() {
+    assert_eq!(violation(names_in_fragments()), None);
+}
+
+#[test]
+fn speculative_preallocation_is_reclaimed_before_enospc() {
+    assert_eq!(violation(logs_after_crash()), None);
+}
+
+fn available(mount: &mut Shown) -> u64 {
+    let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs)).unwrap().reply else {
+        panic!()
+    };
+    numbers.blocks_available
+}
+
+/// The largest error of statfs, in blocks, right after a file is written and after it is unlinked.
+fn statfs_error() -> u64 {
+    let world = Rc::new(RefCell::new(calm_with(15, 1, MountLimits::small(), BLOCKS)));
+    let mut mount = Shown { world: Rc::clone(&world), host: HostId(1) };
+    mount.mount();
+    make(&mut mount, 0, 1).unwrap();
+    world.borrow_mut().run(Duration::from_secs(2)).unwrap();
+    let mut error = 0;
+    for number in 1..40 {
+        let before = available(&mut mount);
+        make(&mut mount, number, LEN_MAX).unwrap();
+        error = error.max(available(&mut mount).abs_diff(before - LEN_MAX.div_ceil(4096)));
+        if number % 2 == 0 {
+            mount.execute(&asked(&Op::Unlink { dir: ROOT, name: name(number) })).unwrap();
+            error = error.max(available(&mut mount).abs_diff(before));
+        }
+    }
+    error
+}
+
+/// The server's own trees take a block more or less from commit to commit.
+const STATFS_ERROR_MAX: u64 = 4;
+
+#[test]
+fn statfs_includes_own_changes_at_once() {
+    let error = statfs_error();
+    assert!(error <= STATFS_ERROR_MAX, "{error} blocks");
+}
+
+/// Blocks that fallocate(2) has reserved can be written when nothing else can.
+#[test]
+fn preallocated_blocks_can_be_written_on_a_full_volume() {
+    let world = Rc::new(RefCell::new(calm_with(16, 1, MountLimits::small(), BLOCKS)));
+    let mut mount = Shown { world, host: HostId(1) };
+    mount.mount();
+    let (ino, handle) = create(&mut mount, 0).unwrap();
+    let (len, mode) = ((available(&mut mount) - 200) * 4096, FallocateMode::Allocate);
+    mount.execute(&asked(&Op::Fallocate { ino, handle, at: 0, len, mode })).unwrap();
+    let mut made = 0;
+    fill(&mut mount, &mut made);
+    while make(&mut mount, made + 1, 0).is_ok() {
+        made += 1;
+    }
+    for block in 0..1000 {
+        let at = WriteAt::Offset(2 * block * 4096);
+        let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: false };
+        assert_eq!(mount.execute(&asked(&write)).unwrap().reply, Reply::Count(4096));
+    }
+    mount.execute(&asked(&Op::Fsync { ino, handle, data_only: false })).unwrap();
+}
+
+/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
+#[cfg(outrider_mutants)]
+#[test]
+fn full_volume_mutants_are_caught() {
+    use outrider_core::mutant::{Mutant, activate};
+    let mut missed = Vec::new();
+    for (mutant, plan) in [
+        (Mutant::GrowthUsesReserve, links_with_refill()),
+        (Mutant::ReserveServesGrowth, links_with_refill()),
+        (Mutant::DirtyWithoutBlocks, links_with_refill()),
+        (Mutant::GarbageKept, links_with_refill()),
+        (Mutant::FragmentsUnused, names_in_fragments()),
+        (Mutant::PreallocationKept, logs_after_crash()),
+    ] {
+        activate(Some(mutant));
+        let found = violation(plan);
+        println!("{mutant:?}: {found:?}");
+        missed.extend(found.is_none().then_some(mutant));
+    }
+    activate(Some(Mutant::StatfsOmitsOwnChanges));
+    let error = statfs_error();
+    activate(None);
+    assert!(missed.is_empty() && error > STATFS_ERROR_MAX, "{missed:?}, {error} blocks");
 }

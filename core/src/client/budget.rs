@@ -46,9 +46,12 @@ impl DirtyBudget {
         (item_blocks + index_blocks + filter_blocks).min(runs * SEGMENT_BLOCKS) as u32 + 1
     }
 
-    /// So many sixteenths of it.
-    pub(super) fn sixteenths(&self, count: u32) -> DirtyBudget {
-        let part = |of: u32| (u64::from(of) * u64::from(count) / 16) as u32;
+    /// The number of parts in which a budget is measured out.
+    pub(super) const PARTS: u32 = 1024;
+
+    /// So many [parts](Self::PARTS) of it.
+    pub(super) fn parts(&self, count: u32) -> DirtyBudget {
+        let part = |of: u32| (u64::from(of) * u64::from(count) / u64::from(Self::PARTS)) as u32;
         DirtyBudget { dirty_items: part(self.dirty_items), dirty_chunks: part(self.dirty_chunks) }
     }
 

@@ -53,6 +53,7 @@ mod locking;
 pub mod map;
 mod names;
 pub mod pools;
+mod prealloc;
 mod queries;
 mod read;
 mod recheck;
@@ -83,7 +84,9 @@ use changes::Changes;
 use heapless::Vec;
 use last_reads::LastReads;
 use outrider_hal::Instant;
+use pools::admission::Attempts;
 use pools::need::Since;
+use prealloc::Prealloc;
 use recheck::Evidence;
 use table::Table;
 
@@ -165,7 +168,7 @@ pub enum Wait {
     Busy(Ino),
     /// Numbers for inodes in this directory.
     Inos(Ino),
-    /// Blocks for file data.
+    /// Blocks for file data, or for the runs of a change.
     Blocks,
     /// To hear whether so many blocks are free: [`Task::tell_space`].
     Space(u64),
@@ -217,6 +220,10 @@ enum Purpose {
     Answer,
     /// Deleting an inode.
     Delete(Ino),
+    /// Freeing the speculative preallocation of a file.
+    Trim(Ino),
+    /// Looking for such preallocation, from this inode on.
+    Scan(Ino),
 }
 
 /// A transfer that a task has asked for.
@@ -296,6 +303,7 @@ pub struct Task {
     has_space: Option<bool>,
     /// How it came to wait for blocks, or for a number.
     needs_since: Since,
+    attempts: Attempts,
     /// Why it fails, once it has given back what it has.
     refused: Option<OpError>,
     /// So many edits must become durable.
@@ -344,6 +352,7 @@ impl Task {
             cursor: None,
             has_space: None,
             needs_since: None,
+            attempts: Attempts::default(),
             refused: None,
             sync: None,
             opened: None,
@@ -423,6 +432,7 @@ pub struct Fs<'m> {
     table: Table<'m>,
     evidence: Evidence<'m>,
     last_reads: LastReads,
+    prealloc: Prealloc<'m>,
     changes: Changes<'m>,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
@@ -444,6 +454,7 @@ impl<'m> Fs<'m> {
             table,
             evidence: Evidence::carve(arena)?,
             last_reads: LastReads::default(),
+            prealloc: Prealloc::carve(arena, limits.handles)?,
             changes,
             needed_for_data: 0,
         })
@@ -463,6 +474,8 @@ impl<'m> Fs<'m> {
         let result = match run.task.purpose {
             Purpose::Answer => run.execute(op),
             Purpose::Delete(ino) => run.delete(ino).map(|deleted| Reply::Count(deleted.into())),
+            Purpose::Trim(ino) => run.trim(ino).map(|()| Reply::Empty),
+            Purpose::Scan(from) => run.scan(from).map(|()| Reply::Empty),
         };
         let result = match result {
             Ok(reply) => Ok(reply),
@@ -491,6 +504,9 @@ impl<'m> Fs<'m> {
     pub fn give_up(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         if let Some(handle) = task.opened.take() {
             self.table.close(handle);
+        }
+        if matches!(task.purpose, Purpose::Trim(_) | Purpose::Scan(_)) {
+            self.prealloc.on_ended();
         }
         self.let_go(cx, task);
     }

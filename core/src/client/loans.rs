@@ -21,16 +21,12 @@
 //!   answered: one that was refused has not used its number.
 //! * What was put into a request to be given back is not used any more, whatever comes of that.
 //! * Nothing is used that was not lent, lies outside the volume, or is here already.
-//! * A mount has blocks for runs before it makes what needs them: while there are fewer than all
-//!   the dirty items there may be need, no block for data is asked for, and none, and no number for
-//!   an inode, can be taken. If the server has no more either, who needs one fails for want of
-//!   space, and the blocks for data go back. So deletes find their way out of a full volume.
+//! * Blocks for runs are borrowed for a purpose, and serve only the changes that
+//!   [`admission`](super::fs::pools::admission) allows. Deletes are served first.
 //! * Whoever finds nothing here has a request made for itself, however short ago another was
 //!   refused, and fails only when that is.
-//! * What others need goes back: the server asks for it when it has no blocks to lend. Then all
-//!   for data go, and those for runs but for what the largest transaction needs; and nothing is
-//!   borrowed ahead, but only what somebody here has found missing. So mounts that write nothing
-//!   leave a full volume to those that do, and don't pass its last blocks around.
+//! * On a recall all blocks for data go back, and those for runs that no dirty item needs. Nothing
+//!   is prefetched until a request here needs a loan. So idle mounts hold nothing of a full volume.
 //! * The server keeps of each kind up to [`EXTENTS_MAX`] extents for a client, also between the
 //!   changes that one message makes. As all that a mount has and all that it has used are fewer
 //!   extents than that, no message of its can exceed it.
@@ -61,7 +57,8 @@
 //! What this module deliberately doesn't know: the network, and how long a pause is.
 
 use super::budget::DirtyBudget;
-use super::fs::pools::{Gate, INO_USES_MAX, LONGEST, USES_MAX};
+use super::fs::pools::admission::Effect;
+use super::fs::pools::{INO_USES_MAX, LONGEST, USES_MAX};
 use super::fs::{Blocks, Inos, ROOT};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
@@ -71,12 +68,13 @@ use crate::format::records::Pool;
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{
-    FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanRequest, PoolPart, PoolPartRecord, PoolParts,
-    RETURNED_MAX, RUNS_MAX,
+    FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRequest, PoolPart, PoolPartRecord,
+    PoolParts, RETURNED_MAX, RUNS_MAX,
 };
 use crate::format::{BlockNo, Ino};
 use crate::lock::GROUP_KEYS;
 use crate::store::loans::EXTENTS_MAX;
+use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
 use heapless::Vec;
 
@@ -97,6 +95,10 @@ const IDS_WANTED: u32 = 8 * RUNS_MAX as u32;
 const BACK_MAX: usize = RETURNED_MAX / 2;
 /// Blocks for data that are asked for first after a recall, and on a small volume.
 const DATA_MIN: u32 = 64;
+/// Blocks for runs that are asked for first after a recall, and at a time from a reserve.
+const RUNS_STEP: u32 = 128;
+/// Blocks for runs that a busy mount keeps on a recall, beside those for its dirty items.
+const RUNS_KEPT: u64 = 32;
 /// Nobody borrows a larger part of the volume's blocks at a time for data.
 const DATA_PART: u64 = 64;
 /// Loans in vain, one after the other, that make the pause longer.
@@ -177,6 +179,8 @@ pub struct Counters {
     pub blocks_lent: u64,
     /// Blocks given back.
     pub blocks_returned: u64,
+    /// Times that a transaction could not begin for lack of blocks.
+    pub stalls: u64,
     /// Loans of blocks for runs that did not help.
     pub vain: u64,
     /// Extents that were lent although they can't be: outside the volume, or lent before.
@@ -201,14 +205,27 @@ struct Asked {
     runs: u32,
     inodes: u32,
     ids: u32,
+    purpose: LoanPurpose,
     sent: bool,
+}
+
+impl Asked {
+    /// The changes that its blocks for runs are for.
+    fn effect(&self) -> Effect {
+        match self.purpose {
+            LoanPurpose::Unstated | LoanPurpose::Prefetch | LoanPurpose::Grow => Effect::Grows,
+            LoanPurpose::Convert => Effect::Converts,
+            LoanPurpose::Delete => Effect::Frees,
+        }
+    }
 }
 
 /// What the server has just had none of.
 #[derive(Debug, Clone, Copy, Default)]
 struct Short {
     data: bool,
-    runs: bool,
+    /// Blocks for runs, for changes up to this effect.
+    runs: Option<Effect>,
     /// Asking at once would be in vain, whoever waits.
     vain: bool,
     /// Who waits goes on waiting for what is being freed here.
@@ -249,13 +266,16 @@ pub struct Loans<'m> {
     recalled: bool,
     /// Blocks for data stay here.
     keeps_data: bool,
-    /// Since then no blocks for runs were asked for.
-    is_modest: bool,
+    /// Blocks for runs to be had after a request. A recall makes it 0, each request doubles it.
+    runs_target: u32,
+    /// What is dirty, and whether requests are being served.
+    dirty: DirtyBudget,
+    is_busy: bool,
+    /// The last blocks for runs that were lent were all fragments.
+    is_fragmented: bool,
+    /// See [`poll_data_lent`](Self::poll_data_lent).
+    data_lent: bool,
     short: Short,
-    /// The server has had no blocks for runs, and those that are here don't suffice for all the
-    /// dirty items there may be.
-    starved: bool,
-    gate: Gate,
     /// A transaction could not begin.
     runs_wanted: bool,
     /// Since then blocks for runs were lent.
@@ -296,10 +316,12 @@ impl<'m> Loans<'m> {
             back: Vec::new(),
             recalled: false,
             keeps_data: false,
-            is_modest: false,
+            runs_target: 3 * runs_low as u32,
+            dirty: DirtyBudget::default(),
+            is_busy: false,
+            is_fragmented: false,
+            data_lent: false,
             short: Short::default(),
-            starved: false,
-            gate: Gate::Wait,
             runs_wanted: false,
             runs_lent: false,
             vain: 0,
@@ -326,10 +348,15 @@ impl<'m> Loans<'m> {
         self.keeps_data = keeps;
     }
 
+    /// Takes note of what is dirty, and of whether requests are being served. A recall leaves the
+    /// blocks that these need.
+    pub fn note_dirty(&mut self, dirty: DirtyBudget, is_busy: bool) {
+        (self.dirty, self.is_busy) = (dirty, is_busy || dirty.dirty_items > 0);
+    }
+
     /// Makes a request if one is due and none is under way. To be called at each step of the node,
     /// before [`request`](Self::request).
     pub fn step(&mut self) {
-        self.update_gate();
         if self.closed || self.asked.is_some() || self.short.all {
             return;
         }
@@ -346,30 +373,57 @@ impl<'m> Loans<'m> {
         if wants != [0; 4] || !self.returned.is_empty() {
             self.asked = Some(asked);
             self.blocks.need.on_asked();
+            self.blocks.runs.on_asked();
             self.inos.need.on_asked();
         }
     }
 
+    /// The most urgent effect of the changes that wait for blocks for runs, and may ask now.
+    fn awaited_effect(&self) -> Option<Effect> {
+        if self.frees_wait() && self.short.runs != Some(Effect::Frees) {
+            return Some(Effect::Frees);
+        }
+        let is_wanted = |effect: &Effect| self.blocks.runs.is_wanted(*effect);
+        [Effect::Converts, Effect::Grows].into_iter().find(is_wanted).filter(|_| self.may_insist())
+    }
+
+    /// Whether a change that frees space, or a transaction, waits for blocks for runs.
+    fn frees_wait(&self) -> bool {
+        self.runs_wanted || self.blocks.runs.is_wanted(Effect::Frees)
+    }
+
+    /// Whether a waiting request has the server asked although it has just refused.
+    fn may_insist(&self) -> bool {
+        !self.short.vain && !self.short.freeing
+    }
+
     /// What is low.
     fn wants(&mut self) -> Asked {
-        let mut asked = Asked::default();
-        let (runs, low) = (self.runs.count(), u64::from(self.runs_low));
-        let data = self.blocks.available();
+        let mut asked = Asked { purpose: LoanPurpose::Prefetch, ..Asked::default() };
+        let (runs, data) = (self.runs.count(), self.blocks.available());
+        let awaited = self.awaited_effect().filter(|_| self.has_room_for_runs());
+        let prefetches = awaited.is_none() && self.short.runs.is_none();
+        let needs_data = self.blocks.need.is_unanswered() && self.may_insist();
         let least = if self.blocks.need.is_there() { DATA_MIN } else { 0 };
         let target = self.data_target.max(least).min(self.limits.data_blocks);
+        let may = needs_data || (prefetches && runs > 0 && !self.short.data);
         let room = self.blocks.room() >= LOAN_EXTENTS_MAX;
-        let waits = self.is_waited_for() && !self.short.vain && !self.short.freeing;
-        let may = !self.short.data || waits;
-        if runs >= low && may && room && data * 2 < u64::from(target) {
+        if may && awaited.is_none() && room && data * 2 < u64::from(target) {
             asked.data = target - data as u32;
             self.data_target = target.saturating_mul(2).min(self.limits.data_blocks);
+            if needs_data {
+                asked.purpose = LoanPurpose::Grow;
+            }
         }
-        let mark = if self.is_modest { low } else { 2 * low };
-        let may = !self.short.runs || (waits && runs < low);
-        if may && self.has_room_for_runs() && (runs < mark || self.runs_wanted) {
-            asked.runs = (3 * low).saturating_sub(runs).max(low) as u32;
-            self.is_modest = false;
+        let is_low = 3 * runs < 2 * u64::from(self.runs_target) && self.has_room_for_runs();
+        if awaited == Some(Effect::Grows) || (prefetches && is_low) {
+            self.runs_target = (2 * self.runs_target).max(RUNS_STEP).min(3 * self.runs_low);
+            let missing = u64::from(self.runs_target).saturating_sub(runs) as u32;
+            asked.runs = missing.max(self.runs_low.min(RUNS_STEP));
+        } else if awaited.is_some() {
+            asked.runs = self.runs_low.min(RUNS_STEP);
         }
+        asked.purpose = awaited.map_or(asked.purpose, Effect::purpose);
         if self.ids.count() < 2 * RUNS_MAX as u64 {
             asked.ids = IDS_WANTED;
         }
@@ -381,10 +435,12 @@ impl<'m> Loans<'m> {
         asked
     }
 
-    /// Whether somebody waits for a request that has not been answered.
+    /// Whether a request that can fail with ENOSPC waits for a loan.
     #[must_use]
     pub fn is_waited_for(&self) -> bool {
-        self.blocks.need.is_unanswered() || self.inos.need.is_unanswered()
+        self.blocks.need.is_unanswered()
+            || self.blocks.runs.is_wanted(Effect::Grows)
+            || self.blocks.runs.is_wanted(Effect::Converts)
     }
 
     /// Whether an answer, and what a transaction may give back, can be kept.
@@ -398,7 +454,7 @@ impl<'m> Loans<'m> {
         let above = available.saturating_sub(2 * u64::from(self.limits.data_blocks));
         let mut data = match self.keeps_data {
             true => 0,
-            false if self.starved || self.recalled => available,
+            false if self.short.runs == Some(Effect::Frees) || self.recalled => available,
             false => above,
         };
         for _ in 0..BACK_MAX / 2 {
@@ -412,20 +468,30 @@ impl<'m> Loans<'m> {
         let runs = self.runs.count();
         let above = runs.saturating_sub(4 * u64::from(self.runs_low));
         let mut surplus = if self.recalled { self.spare_runs() } else { above };
-        // Splinters, of which no transaction can use as many, or which leave no room for as much as
-        // one may need. With that much nothing is exchanged: others may have nothing but splinters.
-        let crowded = runs < u64::from(self.runs_low) && !self.has_room_for_runs();
-        let splinters = (self.runs_wanted || crowded) && self.runs.len() > RUNS_MAX;
+        // A transaction uses the longest extents. The others go back if they leave no room for a
+        // loan, unless the next loan would only bring more like them.
+        let is_crowded = runs < u64::from(self.runs_low) && !self.has_room_for_runs();
+        let is_stuck = !self.has_room_for_runs() && self.awaited_effect().is_some();
+        let useless_below = match is_crowded {
+            _ if is_stuck || self.runs_wanted => u64::MAX,
+            true if self.is_fragmented => RUN_BLOCKS_MIN,
+            true => u64::MAX,
+            false => 0,
+        };
         while self.back.len() < BACK_MAX {
-            let splinter = splinters && self.runs.len() > RUNS_MAX;
-            if surplus == 0 && !splinter {
-                break;
-            }
             let shortest = self.runs.extents().iter().min_by_key(|extent| extent.len());
             let Some(shortest) = shortest.copied() else { break };
-            let wanted = if splinter { shortest.len() } else { surplus };
+            let is_useless = shortest.len() < useless_below && self.runs.len() > RUNS_MAX;
+            if surplus == 0 && !is_useless {
+                break;
+            }
+            let wanted = if is_useless { shortest.len() } else { surplus };
             let (_, extent) = shortest.split(shortest.len().saturating_sub(wanted));
             self.runs.remove(extent).expect("it is part of one");
+            if !is_useless && !self.holds(self.dirty) {
+                self.runs.add(extent).expect("it was just removed");
+                break;
+            }
             surplus = surplus.saturating_sub(extent.len());
             self.give_back(Pool::Runs, extent);
         }
@@ -452,6 +518,7 @@ impl<'m> Loans<'m> {
             inodes: asked.inodes,
             run_ids: asked.ids,
             journal_blocks: self.journal_wanted,
+            purpose: asked.purpose,
             returned,
         })
     }
@@ -472,9 +539,7 @@ impl<'m> Loans<'m> {
 
     /// Takes note of an answer. One that was answered before changes nothing.
     pub fn handle_loan(&mut self, loan: &Loan<'_>) {
-        if self.asked.is_none_or(|asked| !asked.sent) {
-            return;
-        }
+        let Some(asked) = self.asked.filter(|asked| asked.sent) else { return };
         if loan.number != self.number + 1 {
             return;
         }
@@ -483,11 +548,17 @@ impl<'m> Loans<'m> {
         self.returned.clear();
         self.counters.requests += 1;
         let has = |pool| loan.lent.iter().any(|extent| extent.pool == pool);
-        let has_runs = has(Pool::Runs);
         self.short.data &= !has(Pool::Data);
-        self.short.runs &= !has_runs;
-        self.runs_wanted &= !has_runs;
-        self.runs_lent |= has_runs;
+        self.data_lent |= has(Pool::Data);
+        if has(Pool::Runs) {
+            if asked.effect() == Effect::Grows {
+                self.short.runs = None;
+            }
+            (self.runs_wanted, self.runs_lent) = (false, true);
+            let mut runs = loan.lent.iter().filter(|extent| extent.pool == Pool::Runs);
+            self.is_fragmented = runs.all(|extent| u64::from(extent.count) < LONG_BLOCKS);
+            self.blocks.runs.on_lent(asked.effect());
+        }
         self.accept(&loan.lent);
     }
 
@@ -498,7 +569,7 @@ impl<'m> Loans<'m> {
         self.asked = (!is_decided(error)).then_some(Asked { sent: false, ..asked });
         self.counters.refused += 1;
         if error == ErrorCode::NoSpace {
-            self.note_short(asked.data > 0, asked.runs > 0);
+            self.note_short(asked.data > 0, (asked.runs > 0).then_some(asked.effect()));
         } else {
             self.short.all = true;
         }
@@ -510,7 +581,7 @@ impl<'m> Loans<'m> {
         let Some(asked) = self.asked.take_if(|asked| asked.sent) else { return };
         self.counters.refused += 1;
         self.short.data |= asked.data > 0;
-        self.short.runs |= asked.runs > 0;
+        self.short.runs = self.short.runs.max((asked.runs > 0).then_some(asked.effect()));
         self.short.freeing = true;
     }
 
@@ -526,34 +597,17 @@ impl<'m> Loans<'m> {
         !self.blocks.freed.is_durable()
     }
 
-    /// The server has none of what was asked for: who waits for it must know.
-    fn note_short(&mut self, data: bool, runs: bool) {
+    /// The server has no blocks for data, or none for the runs of such changes.
+    fn note_short(&mut self, data: bool, runs: Option<Effect>) {
         self.short.data |= data;
-        self.short.runs |= runs;
-        let is_low = self.runs.count() < u64::from(self.runs_low);
-        if data || (runs && is_low) {
+        self.short.runs = self.short.runs.max(runs);
+        if data {
             self.blocks.need.refuse();
         }
-        if runs && is_low {
-            self.inos.need.refuse();
+        if let Some(effect) = runs {
+            self.blocks.runs.refuse(effect);
         }
-        self.starved |= runs && is_low;
-        self.update_gate();
         self.wake = true;
-    }
-
-    fn update_gate(&mut self) {
-        let low = self.runs.count() < u64::from(self.runs_low);
-        self.starved &= low;
-        let gate = match low {
-            _ if self.closed => Gate::Fail,
-            true => Gate::Wait,
-            false => Gate::Open,
-        };
-        self.wake |= gate != self.gate;
-        self.gate = gate;
-        self.blocks.gate(gate);
-        self.inos.gate(gate);
     }
 
     /// Others need blocks: what isn't needed here goes back by the next request. How many blocks
@@ -563,13 +617,14 @@ impl<'m> Loans<'m> {
             true => 0,
             false => self.blocks.available() + self.spare_runs(),
         };
-        (self.recalled, self.is_modest, self.data_target) = (blocks > 0, true, 0);
+        (self.recalled, self.runs_target, self.data_target) = (blocks > 0, 0, 0);
         blocks
     }
 
-    /// Blocks for runs that the largest transaction doesn't need.
+    /// Blocks for runs that a recall takes.
     fn spare_runs(&self) -> u64 {
-        self.runs.count().saturating_sub(self.runs_low.into())
+        let kept = if self.is_busy { RUNS_KEPT } else { 0 };
+        self.runs.count().saturating_sub(self.dirty.run_blocks().unwrap_or(0) + kept)
     }
 
     /// Asks again for what the server had none of: to be called after a pause, while
@@ -589,13 +644,14 @@ impl<'m> Loans<'m> {
     #[must_use]
     pub fn needs_retry(&self) -> bool {
         let Short { data, runs, vain, freeing, all } = self.short;
-        all || freeing || ((data || runs || vain) && (self.runs_wanted || self.is_waited_for()))
+        let is_needed = self.frees_wait() || self.is_waited_for();
+        all || freeing || ((data || runs.is_some() || vain) && is_needed)
     }
 
     /// Whether the server had less than was asked for, or less than is of use.
     #[must_use]
     pub fn is_short(&self) -> bool {
-        self.short.data || self.short.runs || self.short.all
+        self.short.data || self.short.runs.is_some() || self.short.all
     }
 
     /// Whether the open transaction must be closed soon: what it used and freed is much of what
@@ -614,12 +670,19 @@ impl<'m> Loans<'m> {
         self.blocks.poll_returned() | core::mem::take(&mut self.wake)
     }
 
+    /// Whether blocks for data were lent since this was last asked.
+    pub fn poll_data_lent(&mut self) -> bool {
+        core::mem::take(&mut self.data_lent)
+    }
+
     /// The mount has left, or was evicted: what it was lent is void. Or it only reads. Nothing can
     /// be taken any more, and nothing is asked for.
     pub fn close(&mut self) {
         self.closed = true;
         self.asked = None;
-        self.update_gate();
+        self.blocks.close();
+        self.inos.close();
+        self.wake = true;
     }
 
     /// What happened so far.
@@ -641,12 +704,6 @@ impl<'m> Loans<'m> {
         let back: u64 = back.map(|extent| u64::from(extent.count)).sum();
         let returned: u64 = extents(&self.returned, pool).map(|extent| extent.len()).sum();
         back + if asked { returned } else { 0 }
-    }
-
-    /// Whether nothing can be taken for want of blocks for runs.
-    #[cfg(test)]
-    pub(super) fn is_starved(&self) -> bool {
-        self.starved
     }
 
     /// Takes in what is lent.
@@ -675,7 +732,6 @@ impl<'m> Loans<'m> {
                 Err(NotChanged::Overlaps | NotChanged::Missing) => self.counters.unusable += 1,
             }
         }
-        self.update_gate();
         self.wake = true;
     }
 

@@ -66,8 +66,9 @@ use looks::Looks;
 use orphans::{Orphans, Scan};
 use outrider_hal::{Instant, StreamId};
 use slots::{Park, Say, Slots, Stage};
+use statfs::StatfsCache;
 use syncs::Company;
-use talk::{Numbers, RootQuestion};
+use talk::RootQuestion;
 use transactions::Due;
 use way::Way;
 use zeroing::Zeroing;
@@ -91,6 +92,7 @@ mod looks;
 mod orphans;
 mod slots;
 mod space;
+mod statfs;
 mod status;
 mod syncs;
 mod talk;
@@ -193,7 +195,7 @@ pub struct Mount<'m> {
     ask_root_at: Instant,
     /// No root that is known can be read.
     root_wanted: bool,
-    statfs: Numbers,
+    statfs: StatfsCache,
     introduction: Introduction,
     turned_back: TurnedBack,
     pauses: Pauses,
@@ -261,7 +263,7 @@ impl<'m> Mount<'m> {
             root_question: None,
             ask_root_at: Instant(0),
             root_wanted: false,
-            statfs: Numbers::new(volume.blocks()),
+            statfs: StatfsCache::new(volume.blocks()),
             introduction: Introduction::default(),
             turned_back: TurnedBack::default(),
             pauses: Pauses::default(),
@@ -664,7 +666,9 @@ impl<'m> Node<'m> for Mount<'m> {
             self.fail_all(now);
         }
         self.send_transaction(now);
-        self.step_loans(now);
+        if self.step_loans(now) == More::Yes {
+            more = More::Yes;
+        }
         if self.step_compaction(now) == More::Yes {
             more = More::Yes;
         }

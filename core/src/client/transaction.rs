@@ -180,10 +180,6 @@ pub struct Transactions<'m> {
     volume: Volume,
     filter_key: [u8; 16],
     limits: DirtyBudget,
-    /// What fitted the pieces that were lent when the last transaction began.
-    fitted: DirtyBudget,
-    /// What that one has taken at the most, while it is under way.
-    taken: DirtyBudget,
     phase: Phase,
     /// What of the item cache the transaction has taken; none if it has no items.
     generation: Option<Generation>,
@@ -234,8 +230,6 @@ impl<'m> Transactions<'m> {
             volume: volume.volume(),
             filter_key: volume.fields().name_key,
             limits: *limits,
-            fitted: *limits,
-            taken: DirtyBudget::default(),
             phase: Phase::Idle,
             generation: None,
             space: Some(BuildSpace::carve(arena)?),
@@ -292,25 +286,6 @@ impl<'m> Transactions<'m> {
         self.durable
     }
 
-    /// How much may be dirty, what is under way counted, so that the next transaction fits what is
-    /// lent now, and also if it has to take what the one under way had.
-    ///
-    /// It is less than the whole budget while the longest pieces for runs, of which a transaction
-    /// can name some only, hold less: on a fragmented volume transactions are smaller, and come
-    /// sooner.
-    pub fn dirty_max(&mut self, loans: &mut Loans<'_>) -> DirtyBudget {
-        let fits = loans.fitting();
-        if self.is_idle() {
-            self.fitted = fits;
-            return fits;
-        }
-        let (taken, fitted) = (&self.taken, &self.fitted);
-        DirtyBudget {
-            dirty_items: (taken.dirty_items + fits.dirty_items).min(fitted.dirty_items),
-            dirty_chunks: (taken.dirty_chunks + fits.dirty_chunks).min(fitted.dirty_chunks),
-        }
-    }
-
     /// Begins a transaction of everything dirty, used and freed up to now, written over this
     /// manifest; of nothing, if there is nothing, which is for who waits for a number to pass.
     ///
@@ -332,9 +307,7 @@ impl<'m> Transactions<'m> {
         let (count, chunks) = (usage.dirty_items, usage.dirty_chunks);
         assert!(count <= self.limits.dirty_items && chunks <= self.limits.dirty_chunks);
         let takes = DirtyBudget { dirty_items: count, dirty_chunks: chunks };
-        let fitted = loans.fitting();
         let pieces = loans.reserve(takes.share()).ok_or(NotNow::Loan)?;
-        (self.taken, self.fitted) = (takes, fitted);
         self.generation = match items.begin_snapshot() {
             Ok(generation) => Some(generation),
             Err(items::NotNow::Clean) => None,
@@ -468,6 +441,12 @@ impl<'m> Transactions<'m> {
     #[must_use]
     pub fn is_unsent(&self) -> bool {
         self.phase == (Phase::Ready { sent: false })
+    }
+
+    /// Whether the server may have a transaction that it has not answered.
+    #[must_use]
+    pub fn is_sent(&self) -> bool {
+        self.phase == (Phase::Ready { sent: true })
     }
 
     /// The session has taken the transaction.

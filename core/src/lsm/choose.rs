@@ -73,8 +73,9 @@
 //!   module `turns` has the rules. Busy ones are passed over, and so are those that overlap a busy
 //!   run of the level below; when none is left, the level above has its turn.
 //! * Runs that are on top of a merge are not counted any more: they are about to leave their level.
-//! * What is chosen has at most [`LOWERS_MAX`] runs of the level below. If the keys of the
-//!   uppers go on behind the last of these, what lies there stays in its level: the tail.
+//! * What is chosen has at most [`LOWERS_MAX`] runs of the level below, and keeps to the
+//!   [`Bounds`]. If the keys of the uppers go on after the last of these runs, what lies there stays
+//!   in its level: the tail.
 //! * Tombstones are left out when no level below that merged into has a run between the ends of
 //!   the inputs.
 //!
@@ -137,6 +138,8 @@ pub const UPPERS_DOWN_MAX: usize = 8;
 pub const LOWERS_MAX: usize = 8;
 /// Blocks that are merged for the sake of having fewer runs, by a sweep.
 pub const CRUMBS: u64 = 16;
+/// The patience with which sweeps go on until all runs are in one level, without tombstones.
+pub const EXHAUSTIVE: u64 = u64::MAX;
 /// Most blocks that a step obtains.
 pub const PINS_PER_CHOOSE: u32 = 2 * PINS_PER_READ;
 
@@ -172,15 +175,38 @@ impl Policy {
             || (1..).zip(below).any(|(level, runs)| *runs > self.runs_max(level))
     }
 
-    /// The same, but each merge takes as little as it can: what fits although space is short.
-    #[must_use]
-    pub fn smallest(&self) -> Policy {
-        Policy { level_0_blocks: 1, ..*self }
-    }
-
     /// Runs this level, which is not 0, may have.
     fn runs_max(&self, level: u8) -> u64 {
         self.fanout.saturating_pow(level.into())
+    }
+}
+
+/// Limits on the inputs of a compaction, for a volume that is short of space. One upper run and one
+/// lower run are always allowed; the rest of the upper run becomes the tail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bounds {
+    /// Blocks of all inputs.
+    pub blocks: u64,
+    /// Number of inputs.
+    pub runs: usize,
+}
+
+impl Bounds {
+    /// No limits but those of the format.
+    pub const NONE: Bounds = Bounds { blocks: u64::MAX, runs: usize::MAX };
+    /// The smallest compactions.
+    pub const SMALLEST: Bounds = Bounds { blocks: 0, runs: 2 };
+
+    fn hold<'r>(&self, runs: impl Iterator<Item = &'r Run>) -> bool {
+        let add = |(count, blocks), run: &Run| (count + 1, blocks + run.entry.blocks());
+        let (count, blocks) = runs.fold((0, 0), add);
+        count <= self.runs && blocks <= self.blocks
+    }
+
+    /// How many of these runs, from the first, may be uppers: they get half of the limits.
+    fn uppers(&self, runs: &[Run]) -> usize {
+        let half = Bounds { blocks: self.blocks / 2, runs: self.runs / 2 };
+        (2..=runs.len()).rev().find(|count| half.hold(runs[..*count].iter())).unwrap_or(1)
     }
 }
 
@@ -357,6 +383,9 @@ enum Phase {
 #[derive(Debug)]
 pub struct Chooser {
     policy: Policy,
+    bounds: Bounds,
+    /// The deepest level that had runs when the choice began.
+    deepest: u8,
     /// With how much patience a sweep is looked for, if one is.
     sweep: Option<u64>,
     /// Where the next upper run of each level is looked for.
@@ -395,6 +424,8 @@ impl Chooser {
         assert!(policy.level_0_runs > 0 && policy.fanout > 1);
         Chooser {
             policy,
+            bounds: Bounds::NONE,
+            deepest: 0,
             sweep: None,
             turns: Turns::new(),
             contest: Contest::none(),
@@ -412,10 +443,9 @@ impl Chooser {
         }
     }
 
-    /// Chooses by this policy from the next [`begin`](Self::begin) on.
-    pub fn adopt(&mut self, policy: Policy) {
-        assert!(policy.level_0_runs > 0 && policy.fanout > 1);
-        self.policy = policy;
+    /// Chooses within these bounds from the next [`begin`](Self::begin) on.
+    pub fn bound(&mut self, bounds: Bounds) {
+        self.bounds = bounds;
     }
 
     /// Chooses a sweep from the next [`begin`](Self::begin) on, with so much patience; with none,
@@ -427,6 +457,7 @@ impl Chooser {
     /// Starts to choose.
     pub fn begin(&mut self, field: &Field<'_>) {
         self.merges = field.merges;
+        self.deepest = field.level_runs.iter().rposition(|runs| *runs > 0).unwrap_or(0) as u8;
         self.choice.uppers.clear();
         self.choice.lowers.clear();
         (self.choice.tail_after, self.choice.drop_tombstones) = (None, false);
@@ -531,7 +562,8 @@ impl Chooser {
         };
         // Each run is looked at once: what comes in between starts the choice over.
         self.at = manifest::key_after(&run.key()).unwrap_or(start_of(level + 1));
-        let promises = self.lets_go(&[run], &[]) || run.entry.blocks() < CRUMBS;
+        let promises =
+            self.lets_go(&[run], &[]) || self.must_sink(level) || run.entry.blocks() < CRUMBS;
         if promises && field.is_idle(&run) {
             self.take_upper(level, run);
         }
@@ -547,12 +579,17 @@ impl Chooser {
         tombstones.saturating_mul(self.sweep.unwrap_or(0)) >= items.max(1)
     }
 
+    /// Whether an exhaustive sweep takes the runs of this level down: they may hide older versions.
+    fn must_sink(&self, level: u8) -> bool {
+        self.sweep == Some(EXHAUSTIVE) && level < self.deepest.max(1)
+    }
+
     /// Whether what was chosen is worth a sweep.
     fn is_worth_while(&self) -> bool {
         let Choice { uppers, lowers, .. } = &self.choice;
         let blocks: u64 = self.choice.runs().map(|run| run.entry.blocks()).sum();
         let crumbs = blocks <= CRUMBS && uppers.len() + lowers.len() > 1;
-        self.lets_go(uppers, lowers) || crumbs
+        self.lets_go(uppers, lowers) || crumbs || self.must_sink(self.choice.target - 1)
     }
 
     /// These uppers are not merged down now: goes on with others, if it need not be these.
@@ -672,7 +709,13 @@ impl Chooser {
         {
             return Err(field.manifest.corrupt(Corruption::Order).into());
         }
-        if !field.is_idle(&run) && !self.choice.lowers.is_full() {
+        let fits =
+            self.choice.lowers.is_empty() || self.bounds.hold(self.choice.runs().chain([&run]));
+        if self.choice.lowers.is_full() || !fits {
+            self.choice.tail_after = self.choice.lowers.last().map(|last| last.range().last);
+            return Ok(self.end_lowers());
+        }
+        if !field.is_idle(&run) {
             if field.is_damaged(&run) {
                 if let Some(sinking) = self.sinking {
                     return Ok(self.sink(run, sinking.level));
@@ -681,10 +724,7 @@ impl Chooser {
             }
             return Ok(self.decline());
         }
-        if let Err(_too_many) = self.choice.lowers.push(run) {
-            self.choice.tail_after = self.choice.lowers.last().map(|last| last.range().last);
-            return Ok(self.end_lowers());
-        }
+        self.choice.lowers.push(run).expect("it is not full");
         Ok(Chosen::Step)
     }
 
@@ -792,8 +832,7 @@ impl Chooser {
             if ready == 0 {
                 self.phase = Phase::Sweep(1);
             } else {
-                self.choose_aged(0, ready.min(UPPERS_DOWN_MAX));
-                self.merge_down(0);
+                self.merge_oldest(ready.min(UPPERS_DOWN_MAX));
             }
             return Chosen::Step;
         }
@@ -812,9 +851,14 @@ impl Chooser {
         if ready == 0 {
             return Chosen::Nothing;
         }
-        self.choose_aged(0, enough.unwrap_or(ready.min(UPPERS_DOWN_MAX)));
-        self.merge_down(0);
+        self.merge_oldest(enough.unwrap_or(ready.min(UPPERS_DOWN_MAX)));
         Chosen::Step
+    }
+
+    /// Takes up to so many of the oldest runs of level 0 down.
+    fn merge_oldest(&mut self, count: usize) {
+        self.choose_aged(0, self.bounds.uppers(&self.oldest[..count]));
+        self.merge_down(0);
     }
 
     /// How many of these runs are worth merging down together: as many as have
@@ -835,6 +879,9 @@ impl Chooser {
     fn join(&mut self, field: &Field<'_>) -> Option<Chosen> {
         let Join { from, count, .. } =
             join::find(&self.oldest, &self.policy, |run| field.is_idle(run))?;
+        if !self.bounds.hold(self.oldest[from..][..count].iter()) {
+            return None;
+        }
         self.choose_aged(from, count);
         self.choice.lowers.clear();
         (self.choice.target, self.choice.tail_after) = (0, None);

@@ -26,8 +26,10 @@ use super::session::{
 use super::{Breach, Cluster, End, Timing};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::quorum::Incarnation;
-use crate::format::wire::greeting::{Greeting, Machine, RANDOM_BYTES, Role};
-use crate::format::wire::message::{Client, ClientAnswer, ClientRequest, Outcome, Server};
+use crate::format::wire::greeting::{FEATURE_LOAN_PURPOSE, Greeting, Machine, RANDOM_BYTES, Role};
+use crate::format::wire::message::{
+    Client, ClientAnswer, ClientRequest, LoanPurpose, Outcome, Server,
+};
 use crate::format::wire::{Kind, Part};
 use crate::format::{ClientId, Term};
 use crate::mutant::{Mutant, is_active};
@@ -440,6 +442,10 @@ impl<'m> ClientSession<'m> {
         }
         if renewed {
             self.session.renew();
+        }
+        if !self.has(FEATURE_LOAN_PURPOSE) {
+            // The request may have been encoded for an earlier leader that had the feature.
+            self.session.edit_requests(Kind::Loan, LoanPurpose::clear);
         }
         if renewed && admission.received != 0 {
             return Err(Breach::Resume.into());

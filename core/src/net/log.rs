@@ -102,6 +102,15 @@ impl<'m> Log<'m> {
         }
     }
 
+    /// Lets `edit` change the payload of each request of this kind.
+    pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
+        for entry in &self.entries[..self.len] {
+            if entry.kind == kind && entry.part == Part::Request {
+                edit(&mut self.space[entry.offset as usize..][..entry.bytes as usize]);
+            }
+        }
+    }
+
     /// All entries, in order.
     pub(super) fn entries(&self) -> &[Kept] {
         &self.entries[..self.len]

@@ -205,6 +205,11 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.peer_request_last = 0;
     }
 
+    /// Lets `edit` change the unanswered requests of this kind before they are sent again.
+    pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
+        self.log.edit_requests(kind, edit);
+    }
+
     /// Goes on over another connection: the peer has taken everything up to `taken`.
     pub(super) fn resume(&mut self, taken: u64) -> Result<(), Breach> {
         if taken < self.acked || taken > self.sent_most {

@@ -4,6 +4,8 @@
 //! * [`job`]: a compaction that a client was asked for.
 //! * [`helper`]: what a client does for the server.
 //! * [`merger`]: the server's own merge.
+//! * [`room`]: how large a merge may be.
+//! * [`reclaim`]: merging when a loan finds no space.
 //! * [`space`]: the space of a merge.
 //! * [`sweeps`]: when a volume is merged that is left alone.
 //!
@@ -12,7 +14,7 @@
 //! A client that has said that it can, and how many at a time, which are two at the most; in turns.
 //! If no client can, the server does it by itself, one at a time; so it does while level 0 is far
 //! above its threshold, for then transactions wait for it. Moves, by which nothing is written, it
-//! makes itself.
+//! makes itself. On a nearly full or fragmented volume only the server merges.
 //!
 //! # Whose the space is
 //!
@@ -40,6 +42,8 @@ pub(super) mod helper;
 pub(super) mod job;
 pub(super) mod merger;
 pub(super) mod planner;
+pub(super) mod reclaim;
+pub(super) mod room;
 pub(super) mod space;
 mod sweeps;
 
@@ -60,6 +64,7 @@ use helper::Space;
 use merger::Outcome;
 use outrider_hal::Instant;
 use planner::{Executor, Next};
+use room::Placement;
 
 impl Server<'_> {
     /// Chooses what is to be merged when something is due, and looks after what clients do.
@@ -73,6 +78,13 @@ impl Server<'_> {
         else {
             return;
         };
+        if self.office.planner.is_tight
+            && !self.office.course.entering.is_over
+            && !self.store.trees.freed.is_empty()
+        {
+            // The inputs of the last merge are the space for the next.
+            return self.office.planner.defer(now);
+        }
         if let Some(executor) = executor
             && let Ok(index) = self.office.table.begin(Work::Compact, ClientId(0))
         {
@@ -81,7 +93,7 @@ impl Server<'_> {
             }
             self.office.planner.begin(index, aim, executor);
         } else {
-            self.office.planner.sweeps.put_off(now);
+            self.office.planner.put_off(now);
         }
     }
 
@@ -91,7 +103,7 @@ impl Server<'_> {
             && let Some(choice) = self.office.planner.take_doubted()
             && let Ok(index) = self.office.table.begin(Work::Merge, ClientId(0))
         {
-            self.office.merger.begin(index, &choice);
+            self.office.merger.begin(index, &choice, Placement::default());
         }
     }
 
@@ -100,6 +112,7 @@ impl Server<'_> {
     fn executor(&self, now: Instant) -> Option<Executor> {
         let willing = |member: &&Member| {
             member.standing == Standing::Mounted
+                && !self.office.planner.is_tight
                 && member.helper.is_willing(now)
                 && self
                     .sessions
@@ -191,7 +204,8 @@ impl Server<'_> {
             Next::Nothing => {}
             Next::Begin => {
                 if let Ok(index) = self.office.table.begin(Work::Merge, ClientId(0)) {
-                    self.office.merger.begin(index, self.office.planner.choice());
+                    let planner = &self.office.planner;
+                    self.office.merger.begin(index, planner.choice(), planner.placement);
                 }
             }
             Next::Ask(client, place) => self.ask(now, client, place),

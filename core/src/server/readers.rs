@@ -43,7 +43,7 @@ use crate::format::wire::message::{Outcome, Pin, PinRequest, ServerAnswer};
 use crate::format::{CommitNo, RunId, Term};
 use crate::net::{SessionId, Ticket};
 use crate::store::kept::Keeping;
-use crate::store::settle::keep_floor;
+use crate::store::reserves::keep_floor;
 use outrider_hal::Instant;
 
 /// A reader.

@@ -14,9 +14,9 @@
 //!
 //! # Invariants
 //!
-//! * It waits only for what is on its way: an answer, blocks that were announced, or extents that
-//!   are being entered into the free trees, or will be by the next commit; and never longer than
-//!   [`Timer::Recall`] lasts, whoever has died.
+//! * It waits only for what is on its way: an answer, blocks that were announced, extents that are
+//!   being entered into the free trees, or a compaction. It waits at most [`Timer::Recall`], or
+//!   [`RECLAIM_MAX`] if a request on the mount waits for it.
 //! * A mount that had nothing is not asked again before it was lent blocks, or a moment has passed,
 //!   in which it may have deleted something. So on a volume that is really full hardly anybody
 //!   waits, and nothing goes round.
@@ -27,14 +27,34 @@
 
 use super::Server;
 use super::members::{Spare, Standing};
+use super::merging::reclaim::Pressure;
 use super::request::loan::{LoanState, Short};
 use super::table::{Stage, Work};
 use super::timers::Timer;
 use crate::block::Chaos;
 use crate::format::ClientId;
 use crate::format::records::Pool;
-use crate::format::wire::message::ServerRequest;
+use crate::format::wire::message::{LoanPurpose, ServerRequest};
+use crate::store::reserves::data_floor;
+use core::time::Duration;
 use outrider_hal::Instant;
+
+/// How long a loan waits for compactions.
+const RECLAIM_MAX: Duration = Duration::from_secs(5);
+
+/// Whether the volume lacks space for a loan that a request on the mount waits for.
+fn is_awaited(loan: &LoanState) -> bool {
+    loan.lacks.is_some() && !matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Prefetch)
+}
+
+/// How badly compaction is needed for a loan.
+fn pressure(loan: &LoanState) -> Option<Pressure> {
+    let deletes = matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Delete);
+    loan.lacks.map(|pool| match pool == Pool::Runs && deletes {
+        true => Pressure::Urgent,
+        false => Pressure::Mild,
+    })
+}
 
 impl Server<'_> {
     /// A loan has found nothing to lend. It goes on when there is more, or when there is nothing to
@@ -42,14 +62,19 @@ impl Server<'_> {
     pub(super) fn on_short(&mut self, now: Instant, index: usize) {
         let slot = &self.office.table.slots[index];
         let (client, short) = (slot.client, slot.loan.short);
+        let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
         self.recall(now, client);
         self.give_up_readers(now);
+        if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
+            self.press(pressure);
+        }
         if self.office.course.returned > self.office.course.confirmed {
             self.timers.start(now, Timer::Gather);
         }
-        let until = short.map_or(self.timers.after(now, Timer::Recall), |short| short.until);
+        let wait = if is_awaited { RECLAIM_MAX } else { self.timers.lasts(Timer::Recall) };
+        let until = short.map_or(now.plus(wait), |short| short.until);
         let free = self.store.trees.free.free_blocks();
-        let is_last = now >= until || !self.is_space_coming(now);
+        let is_last = now >= until || !self.is_space_coming(now, is_awaited);
         let loan = &mut self.office.table.slots[index].loan;
         (loan.short, loan.is_last) = (Some(Short { until, free }), is_last);
         self.office.table.ready(index);
@@ -66,7 +91,13 @@ impl Server<'_> {
     pub(super) fn is_short(&self, now: Instant, loan: &LoanState) -> bool {
         let Some(short) = loan.short.filter(|_| !loan.is_last) else { return false };
         let has_more = self.store.trees.free.free_blocks() > short.free;
-        !has_more && now < short.until && self.is_space_coming(now)
+        !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
+    }
+
+    /// Has garbage compacted now.
+    fn press(&mut self, pressure: Pressure) {
+        let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
+        self.office.planner.reclaim.press(pressure, seq);
     }
 
     /// Asks all mounts but this one for what they don't need.
@@ -102,9 +133,17 @@ impl Server<'_> {
         let slot = &self.office.table.slots[index];
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
-        let Some(member) = self.office.members.find(slot.client) else { return };
+        let (client, commit) = (slot.client, slot.loan.commit);
+        if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
+            self.office.planner.reclaim.relieve();
+            if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
+                // Compaction refills the reserve while deletes use it.
+                self.press(Pressure::Mild);
+            }
+        }
+        let Some(member) = self.office.members.find(client) else { return };
         if matches!(member.spare, Spare::Coming(_)) {
-            self.office.course.returned = slot.loan.commit;
+            self.office.course.returned = commit;
             member.spare = Spare::Unknown;
         } else if has_more && matches!(member.spare, Spare::None(_)) {
             member.spare = Spare::Unknown;
@@ -112,7 +151,11 @@ impl Server<'_> {
     }
 
     /// Whether there may soon be more to lend.
-    fn is_space_coming(&self, now: Instant) -> bool {
+    fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
+        let planner = &self.office.planner;
+        let is_compacting = planner.reclaim.patience().is_some()
+            || planner.is_at_work()
+            || !self.office.merger.inputs().is_empty();
         let entering = &self.office.course.entering;
         let is_entering =
             (!entering.is_over || entering.is_cut) && !self.store.trees.freed.is_empty();
@@ -122,6 +165,7 @@ impl Server<'_> {
             })
         };
         is_entering
+            || (awaits_compaction && is_compacting)
             || self.office.course.returned > self.office.course.confirmed
             || self.office.members.all().iter().any(|member| match member.spare {
                 Spare::Asked(until) => now < until,

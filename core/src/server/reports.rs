@@ -17,7 +17,7 @@ use crate::format::wire::message::{
 };
 use crate::lock::Mode;
 use crate::net::{SessionId, Ticket};
-use crate::store::settle::data_floor;
+use crate::store::reserves::data_floor;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -33,9 +33,10 @@ impl Server<'_> {
         let mounted = |member: &&Member| member.standing == Standing::Mounted;
         let lent: u64 =
             self.office.members.all().iter().filter(mounted).map(|member| member.lent).sum();
+        let free = trees.free.free_blocks() + self.store.freed_blocks();
         ServerAnswer::Statfs(Statfs {
             blocks,
-            blocks_free: trees.free.free_blocks().saturating_sub(data_floor(blocks)) + lent,
+            blocks_free: (free + lent).saturating_sub(data_floor(blocks)),
             ino_next: trees.next_ino,
         })
     }

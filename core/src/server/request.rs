@@ -3,6 +3,7 @@
 //! * [`greeting`]: a new client.
 //! * [`load`]: the clients that are recorded, read at the beginning of a term.
 //! * [`loan`]: numbers and space that a client may write to.
+//! * [`placement`]: the free extent that a loan is taken from.
 //! * [`transaction`]: what a client has written.
 //! * [`arrival`]: whether that stands on this server's device.
 //! * [`farewell`]: the end of a client that writes no more.
@@ -34,6 +35,7 @@ pub(super) mod freed;
 pub(super) mod greeting;
 pub(super) mod load;
 pub(super) mod loan;
+mod placement;
 pub(super) mod replay;
 pub(super) mod transaction;
 
@@ -52,7 +54,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::store::Store;
 use crate::store::edits::Edits;
 use crate::store::loans::Loans;
-use crate::store::settle::run_zone;
+use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};

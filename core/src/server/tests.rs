@@ -225,7 +225,7 @@ impl Rig {
             match self.planner.on_durable(self.now) {
                 Next::Nothing => {}
                 Next::Begin => {
-                    self.merger.begin(1, self.planner.choice());
+                    self.merger.begin(1, self.planner.choice(), self.planner.placement);
                     self.jobs[1].ready = true;
                 }
                 Next::Ask(..) => panic!("there is nobody to ask"),

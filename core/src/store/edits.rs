@@ -91,6 +91,7 @@ pub struct Edits<'a> {
     keys: Vec<(Place, Edit<'a>), { UPDATES_MAX as usize }>,
     /// None if nothing is to be [freed](Edits::free).
     next_freed: Option<FreedKey>,
+    freed_blocks: u64,
 }
 
 impl<'a> Edits<'a> {
@@ -133,6 +134,7 @@ impl<'a> Edits<'a> {
         let key = *next;
         next.part = (key.part.get() + 1).into();
         self.insert(key, extents.as_bytes());
+        self.freed_blocks += extents.iter().map(Extent::len).sum::<u64>();
         key
     }
 
@@ -160,6 +162,12 @@ impl<'a> Edits<'a> {
     /// Lists that the open commit has freed, with these.
     pub(super) fn freed_lists(&self) -> Option<u32> {
         self.next_freed.map(|next| next.part.get())
+    }
+
+    /// The blocks on the lists of freed extents after these edits, if there were so many before.
+    pub(super) fn count_freed(&self, before: u64) -> u64 {
+        let entered = if let Space::Given(extent) = self.space { extent.len() } else { 0 };
+        (before + self.freed_blocks).saturating_sub(entered)
     }
 
     /// Plans it all, makes sure of what that needs, and makes it. Until then nothing has changed.

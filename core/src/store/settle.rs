@@ -28,11 +28,10 @@ use super::kept::Kept;
 use super::trees::Trees;
 use crate::block::{Cache, Margin, Pins};
 use crate::error::{Corruption, Error, Stop};
+use crate::format::CommitNo;
 use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
 use crate::format::root::RESERVE_EXTENTS;
-use crate::format::run::SEGMENT_BLOCKS;
-use crate::format::{BlockNo, CommitNo};
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -58,43 +57,6 @@ pub const RESERVE_MAX: u64 = 1024;
 /// deleted from, and several leaders in a row can take over although none of those before them is
 /// proven gone.
 pub const FREE_MIN: u64 = 4 * RESERVE_TARGET;
-
-/// Free blocks that clients are lent nothing from: those, and room for a merge, since a full volume
-/// gets its space back by merging. That is as much as the largest merge may take, but for a volume
-/// under 256 MiB, of which it would be too large a part: there merges are small too, or have to
-/// wait for a file to be deleted.
-#[must_use]
-pub fn lend_floor(volume_blocks: u64) -> u64 {
-    FREE_MIN + MERGE_BLOCKS_MAX.min(volume_blocks / 16)
-}
-
-/// Free blocks that clients are lent nothing from for file data: those, and some that runs may
-/// still be written to, since deletes are recorded in runs.
-#[must_use]
-pub fn data_floor(volume_blocks: u64) -> u64 {
-    lend_floor(volume_blocks) + RUN_BLOCKS_MAX.min(volume_blocks / 32)
-}
-
-/// Free blocks below which nothing is kept for readers of older roots: what files are lent nothing
-/// from, and as much as one pool may be lent.
-#[must_use]
-pub fn keep_floor(volume_blocks: u64) -> u64 {
-    data_floor(volume_blocks) + volume_blocks / 64
-}
-
-/// Where the part of the volume begins that runs are written to first, and files last. Files have
-/// the lowest free blocks, so what they leave free, [`data_floor`], is the last of the volume, with
-/// nothing between but runs: merging makes long extents of it again.
-#[must_use]
-pub fn run_zone(volume_blocks: u64) -> BlockNo {
-    BlockNo(volume_blocks - (4 * data_floor(volume_blocks)).min(volume_blocks / 4))
-}
-
-/// Blocks kept for the runs of full transactions, of a few clients.
-const RUN_BLOCKS_MAX: u64 = 32 * SEGMENT_BLOCKS;
-
-/// Blocks of the largest merge: thirteen segments, and what is made of them may be wasted on ends.
-pub const MERGE_BLOCKS_MAX: u64 = 14 * SEGMENT_BLOCKS;
 
 /// Pieces the reserve may have before settling puts some away. The rest of the root's room is for
 /// the extents taken last, and for what that frees.

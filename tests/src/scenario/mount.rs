@@ -274,13 +274,15 @@ pub struct Serving {
     pub recalls: bool,
     /// It listens at the address of its machine, whatever the volume says.
     pub is_elsewhere: bool,
+    /// The size of the server, and its compaction policy.
+    pub limits: ServerLimits,
 }
 
 impl Serving {
     /// One that asks for blocks when it has none to lend.
     #[must_use]
     pub fn new(me: u16, volume: Super) -> Serving {
-        Serving { me, volume, recalls: false, is_elsewhere: false }
+        Serving { me, volume, recalls: false, is_elsewhere: false, limits: limits() }
     }
 
     fn config(&self, entropy: &mut Rng, boots: u32) -> ServerConfig {
@@ -319,16 +321,14 @@ impl Program for Serving {
 
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
-        let limits = limits();
-        drop(Server::carve(&mut arena, &limits, &self.config(&mut Rng::new(0), 0)));
+        drop(Server::carve(&mut arena, &self.limits, &self.config(&mut Rng::new(0), 0)));
         arena.bytes_used()
     }
 
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let config = self.config(&mut boot.entropy, boot.boots);
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        let limits = limits();
-        let mut server = Server::carve(&mut arena, &limits, &config).expect("measured");
+        let mut server = Server::carve(&mut arena, &self.limits, &config).expect("measured");
         if self.recalls {
             server.inject(Chaos::new(boot.entropy.number(), 3));
         }

@@ -47,8 +47,8 @@ use outrider_core::format::records::Pool;
 use outrider_core::format::super_block::{ClusterLimits, Identity as Volume, Super};
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
-    ClientAnswer, ClientRequest, LoanRequest, Outcome, PoolPart, PoolPartRecord, PoolParts,
-    RETURNED_MAX, RunRecord, ServerAnswer, ServerRequest, Transaction,
+    ClientAnswer, ClientRequest, LoanPurpose, LoanRequest, Outcome, PoolPart, PoolPartRecord,
+    PoolParts, RETURNED_MAX, RunRecord, ServerAnswer, ServerRequest, Transaction,
 };
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::format::{ClientId, CommitNo, Seq, Term};
@@ -655,6 +655,7 @@ impl Mount {
                     inodes,
                     run_ids,
                     journal_blocks: 0,
+                    purpose: LoanPurpose::Unstated,
                     returned,
                 };
                 self.caller.session.request(&ClientRequest::Loan(request)).expect("one at a time");

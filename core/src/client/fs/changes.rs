@@ -4,18 +4,21 @@
 //!
 //! * Each key is edited once.
 //! * No change is larger than [`change_needs`].
+//! * A change is applied only if the mount holds blocks for it that its [`Effect`] may use.
 //!
 //! What this module deliberately doesn't know: what an edit means.
 
-use super::read::{Found, fill};
+use super::pools::admission::{Attempts, Effect};
+use super::read::{Found, fill, value_room};
 use super::{Run, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Edit, Needs};
 use crate::client::op::OpError;
-use crate::format::Ino;
 use crate::format::item::{Dirent, FileExtent, FileKind, Inode, InodeRecord, VALUE_BYTES_MAX};
 use crate::format::key::{Key, XATTR_PARTS_MAX};
+use crate::format::run::RunItemHeader;
+use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::LockName;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -26,6 +29,9 @@ const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 5;
 
 /// Bytes of all the values of such a change.
 const BYTES_MAX: usize = XATTR_PARTS_MAX as usize * VALUE_BYTES_MAX + size_of::<InodeRecord>();
+
+/// Bytes that an item takes in a run beside its value.
+const ITEM_BYTES: usize = size_of::<RunItemHeader>() + 2;
 
 /// The largest change: what [`items::Limits::change`] must be at least.
 #[must_use]
@@ -179,6 +185,58 @@ impl Run<'_, '_, '_, '_> {
 
     /// Applies what was gathered, all of it; or waits, and nothing has changed.
     pub(super) fn apply(&mut self) -> Result<(), Stop> {
+        self.apply_as(None)
+    }
+
+    /// The effect of what was gathered, by the bytes that it adds and removes. A change that writes
+    /// more than a block counts as growth, so that deletes never need much space at a time.
+    fn effect(&mut self) -> Result<Effect, Stop> {
+        let (mut added, mut removed) = (0, 0);
+        for at in 0..self.fs.changes.entries.len() {
+            let Entry { kind, key, len, .. } = self.fs.changes.entries[at];
+            if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace) {
+                added += ITEM_BYTES + len as usize;
+            }
+            removed += match kind {
+                Kind::Create | Kind::CreateBlind => 0,
+                Kind::DeleteBlind => ITEM_BYTES,
+                Kind::Replace | Kind::Delete => {
+                    ITEM_BYTES + self.get(key, &mut value_room())?.map_or(0, <[u8]>::len)
+                }
+            };
+        }
+        Ok(if added > removed.min(BLOCK_BYTES) { Effect::Grows } else { Effect::Frees })
+    }
+
+    /// Waits for a loan of blocks for runs, or fails if there is no space for such a change.
+    fn want_runs(&mut self, effect: Effect) -> Stop {
+        let task = &mut *self.task;
+        match self.cx.blocks.runs.want(effect, &mut task.needs_since, &mut task.attempts) {
+            true => OpError::NoSpace.into(),
+            false => Wait::Blocks.into(),
+        }
+    }
+
+    /// As [`apply`](Self::apply). `effect` is given where the size of the edits does not show it.
+    pub(super) fn apply_as(&mut self, effect: Option<Effect>) -> Result<(), Stop> {
+        let effect_of = |run: &mut Self| effect.map_or_else(|| run.effect(), Ok);
+        if !self.cx.blocks.runs.admits(Effect::Grows) {
+            let effect = effect_of(self)?;
+            if !self.cx.blocks.runs.admits(effect) {
+                return Err(self.want_runs(effect));
+            }
+        }
+        match self.apply_admitted() {
+            // No transaction would make room: the blocks for runs do not hold even this change.
+            Err(Stop::Wait(Wait::Durable)) if self.cx.items.usage().dirty_items == 0 => {
+                let effect = effect_of(self)?;
+                Err(self.want_runs(effect))
+            }
+            result => result,
+        }
+    }
+
+    fn apply_admitted(&mut self) -> Result<(), Stop> {
         // Filled where it stands: to move it would copy the room for the largest change.
         let mut edits = Vec::<_, EDITS_MAX>::new();
         edits.extend(self.fs.changes.edits());
@@ -205,6 +263,7 @@ impl Run<'_, '_, '_, '_> {
         }
         self.fs.needed_for_data = self.cx.items.edits();
         self.task.changed = true;
+        (self.task.needs_since, self.task.attempts) = (None, Attempts::default());
         Ok(())
     }
 }

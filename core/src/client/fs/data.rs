@@ -13,6 +13,7 @@
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
+use super::pools::admission::Effect;
 use super::{Moving, Run, Stage, Stop, Wait};
 use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, OpError, Place, Reply, STRETCHES_MAX, SetAttr, Stretch,
@@ -211,7 +212,12 @@ impl Run<'_, '_, '_, '_> {
                 },
                 Moving::Under(_) => return Err(Wait::Busy(ino).into()),
                 Moving::Done(bytes, true) => {
-                    self.written(ino, from, from + u64::from(bytes), clear_setid)?;
+                    match self.written(ino, from, from + u64::from(bytes), clear_setid) {
+                        Err(Stop::Fail(OpError::NoSpace)) if partly && self.task.progress > 0 => {
+                            return Ok(());
+                        }
+                        result => result?,
+                    }
                     self.task.progress += bytes;
                 }
                 Moving::Done(_, false) if partly && self.task.progress > 0 => return Ok(()),
@@ -300,6 +306,10 @@ impl Run<'_, '_, '_, '_> {
             Some(handle) if grows => self.fs.table.blocks_reserved(handle).0.min(first.0),
             Some(_) | None => 0,
         };
+        let ahead = match ahead {
+            0 => 0,
+            _ => ahead.min(self.fs.prealloc.limit(ino, self.cx.volume.blocks_available)),
+        };
         let most = (wanted + ahead).min(ALLOCATE_MAX).min(room);
         let Some(run) = self.cx.blocks.peek(most) else {
             let holds = writes.is_none() && self.task.changed;
@@ -318,7 +328,9 @@ impl Run<'_, '_, '_, '_> {
         }
         self.apply()?;
         self.cx.blocks.take(run);
-        self.task.needs_since = None;
+        if run.len() > wanted {
+            self.fs.prealloc.insert(ino);
+        }
         if let Some(handle) = writes {
             self.fs.table.reserve_blocks(handle, run.len(), run.len() > wanted);
         }
@@ -419,7 +431,9 @@ impl Run<'_, '_, '_, '_> {
         self.fs.changes.clear();
         self.put_patch(ino, patch);
         self.rewrite_inode(ino, old, new, true);
-        self.apply()?;
+        // A hole that splits an extent frees more than its item takes.
+        let splits = patch.new.len() > patch.old.len() && patch.freed.is_empty();
+        self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
         for run in &patch.freed {
             self.cx.blocks.free(*run);
         }

@@ -312,7 +312,6 @@ impl Run<'_, '_, '_, '_> {
         }
         self.apply()?;
         self.cx.inos.take(dir, is_directory);
-        self.task.needs_since = None;
         self.fs.table.look_up(ino)?;
         let handle = if open { Some(self.fs.table.open(ino)?) } else { None };
         if name.is_none() {

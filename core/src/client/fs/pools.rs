@@ -24,8 +24,10 @@ use crate::format::extents::CarvedExtents;
 use crate::format::wire::message::{FREED_MAX, USED_MAX};
 use crate::format::{BlockNo, Ino};
 use crate::mutant::{Mutant, is_active};
+use admission::Admission;
 use need::{Need, Since};
 
+pub mod admission;
 pub mod need;
 
 /// Extents of blocks that a transaction and the next one can name together as used.
@@ -42,17 +44,6 @@ pub const FREED_PER_CHANGE: usize = 20;
 /// Longest extent that is kept as one: a message can't say more.
 pub(in crate::client) const LONGEST: u64 = u32::MAX as u64;
 
-/// Whether anything may be taken from a pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gate {
-    /// What is there.
-    Open,
-    /// Nothing: who needs something waits.
-    Wait,
-    /// Nothing: who needs something fails.
-    Fail,
-}
-
 /// What transactions name of blocks: the open one, and how much the one in flight does.
 pub struct Named<'m> {
     open: CarvedExtents<'m>,
@@ -60,13 +51,23 @@ pub struct Named<'m> {
     logged: CarvedExtents<'m>,
     /// Extents that the transaction in flight names.
     in_flight: usize,
+    /// Blocks that it names, and blocks that all durable transactions have named.
+    in_flight_blocks: u64,
+    durable_blocks: u64,
     max: usize,
 }
 
 impl<'m> Named<'m> {
     fn carve(arena: &mut Arena<'m>, max: usize) -> Result<Named<'m>, ArenaFull> {
         let mut carve = || CarvedExtents::carve(arena, max as u32, LONGEST);
-        Ok(Named { open: carve()?, logged: carve()?, in_flight: 0, max })
+        Ok(Named {
+            open: carve()?,
+            logged: carve()?,
+            in_flight: 0,
+            in_flight_blocks: 0,
+            durable_blocks: 0,
+            max,
+        })
     }
 
     /// Extents that can be noted.
@@ -105,7 +106,7 @@ impl<'m> Named<'m> {
 
     /// The open transaction goes on its way, and the next begins with nothing.
     pub fn cut(&mut self) {
-        self.in_flight = self.open.len();
+        (self.in_flight, self.in_flight_blocks) = (self.open.len(), self.open.count());
         self.logged.clear();
         self.open.clear();
     }
@@ -113,11 +114,12 @@ impl<'m> Named<'m> {
     /// The transaction on its way is durable.
     pub fn on_durable(&mut self) {
         self.in_flight = 0;
+        self.durable_blocks += core::mem::take(&mut self.in_flight_blocks);
     }
 
     /// It has failed: what it named, which is this, the open one names too.
     pub fn restore(&mut self, extents: impl Iterator<Item = Extent>) {
-        self.in_flight = 0;
+        (self.in_flight, self.in_flight_blocks) = (0, 0);
         extents.for_each(|extent| self.note(extent));
     }
 
@@ -131,6 +133,24 @@ impl<'m> Named<'m> {
     #[must_use]
     pub fn count(&self) -> u64 {
         self.open.count()
+    }
+
+    /// Blocks that the transaction in flight names.
+    #[must_use]
+    pub fn in_flight_blocks(&self) -> u64 {
+        self.in_flight_blocks
+    }
+
+    /// Blocks that all durable transactions have named.
+    #[must_use]
+    pub fn durable_blocks(&self) -> u64 {
+        self.durable_blocks
+    }
+
+    /// Blocks named since the mount started.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.durable_blocks + self.in_flight_blocks + self.count()
     }
 
     /// Whether the open transaction names so much that it should be closed.
@@ -225,7 +245,7 @@ pub struct Inos<'m> {
     pub used: NamedInos<'m>,
     /// Who waits for one, and for which answer.
     pub need: Need,
-    gate: Gate,
+    is_closed: bool,
 }
 
 impl<'m> Inos<'m> {
@@ -238,7 +258,7 @@ impl<'m> Inos<'m> {
             clock: 0,
             used: NamedInos::carve(arena)?,
             need: Need::default(),
-            gate: Gate::Open,
+            is_closed: false,
         })
     }
 
@@ -278,21 +298,21 @@ impl<'m> Inos<'m> {
         self.groups.iter().map(|group| group.end - group.next).sum()
     }
 
-    /// Whether any may be taken from now on.
-    pub fn gate(&mut self, gate: Gate) {
-        self.gate = gate;
+    /// Nothing can be taken from now on.
+    pub fn close(&mut self) {
+        self.is_closed = true;
     }
 
     /// Somebody needs one and can't have it now: says whether there is none for it.
     pub(in crate::client) fn want(&mut self, since: &mut Since) -> bool {
-        let lacks = self.gate != Gate::Open || self.available() == 0;
-        self.gate == Gate::Fail || (lacks && self.need.want(since, false))
+        let lacks = self.available() == 0;
+        self.is_closed || (lacks && self.need.want(since, false))
     }
 
     /// The number that an inode made next in this directory gets.
     pub(in crate::client) fn peek(&self, dir: Ino, directory: bool) -> Option<Ino> {
         let next = self.groups[self.find(dir, directory)?].next;
-        (self.gate == Gate::Open && self.used.has_room_for(next)).then_some(Ino(next))
+        (!self.is_closed && self.used.has_room_for(next)).then_some(Ino(next))
     }
 
     /// Gives out the number that was peeked at.
@@ -329,9 +349,11 @@ pub struct Blocks<'m> {
     pub freed: Named<'m>,
     /// Who waits for some, and for which answer.
     pub need: Need,
+    /// Which changes may use the blocks for runs.
+    pub runs: Admission,
     /// Some that had been taken are here again.
     is_returned: bool,
-    gate: Gate,
+    is_closed: bool,
 }
 
 impl<'m> Blocks<'m> {
@@ -346,8 +368,9 @@ impl<'m> Blocks<'m> {
             used: Named::carve(arena, USES_MAX)?,
             freed: Named::carve(arena, freed)?,
             need: Need::default(),
+            runs: Admission::new(),
             is_returned: false,
-            gate: Gate::Open,
+            is_closed: false,
         })
     }
 
@@ -363,8 +386,8 @@ impl<'m> Blocks<'m> {
     /// Somebody needs some and can't have them now: says whether there are none for it. `holds`: it
     /// gives back what it has when it hears that.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
-        let lacks = self.gate != Gate::Open || self.free.is_empty();
-        self.gate == Gate::Fail || (lacks && self.need.want(since, holds))
+        let lacks = self.free.is_empty();
+        self.is_closed || (lacks && self.need.want(since, holds))
     }
 
     /// Whether, since this was last asked, some have come back that had been taken.
@@ -372,9 +395,10 @@ impl<'m> Blocks<'m> {
         core::mem::take(&mut self.is_returned)
     }
 
-    /// Whether any may be taken from now on.
-    pub fn gate(&mut self, gate: Gate) {
-        self.gate = gate;
+    /// Nothing can be taken from now on.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+        self.runs.close();
     }
 
     /// Blocks that can be taken.
@@ -405,7 +429,7 @@ impl<'m> Blocks<'m> {
 
     /// What is taken next by one who wants so many.
     pub(in crate::client) fn peek(&self, wanted: u64) -> Option<Extent> {
-        let can = self.gate == Gate::Open && self.used.room() > 0;
+        let can = !self.is_closed && self.used.room() > 0;
         self.free.extents().first().filter(|_| can).map(|first| first.split(wanted).0)
     }
 

@@ -179,8 +179,14 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Empty)
     }
 
-    /// Gives back what is reserved behind the end of a file, unless somebody has asked for it.
-    fn give_back(&mut self, ino: Ino) -> Result<(), Stop> {
+    /// Frees the unwritten blocks past the end of a file, unless fallocate(2) has reserved any.
+    pub(super) fn give_back(&mut self, ino: Ino) -> Result<(), Stop> {
+        self.free_past_end(ino)?;
+        self.fs.prealloc.remove(ino);
+        Ok(())
+    }
+
+    fn free_past_end(&mut self, ino: Ino) -> Result<(), Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         loop {

@@ -205,6 +205,8 @@ impl<'m> Table<'m> {
                 return self.remove(id);
             }
         }
+        // Deletion lags behind unlink. The search for orphans finds the one that is dropped here.
+        let _ = self.poll_orphan();
     }
 
     /// Frees a slot that is taken.

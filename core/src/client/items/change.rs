@@ -145,12 +145,12 @@ impl ItemCache<'_> {
         Ok(())
     }
 
-    /// Lets no more items and chunks be dirty than this, or than the largest change needs, or than
-    /// the limits say. Whether that is more than before.
+    /// Lets no more items and chunks be dirty than this, or than the limits say. Whether that is
+    /// more than before.
     pub fn narrow(&mut self, items: u32, chunks: u32) -> bool {
         let limits = &self.limits;
-        let items = items.clamp(limits.change.items, limits.dirty_items);
-        let chunks = chunks.clamp(limits.change.chunks(), limits.dirty_chunks);
+        let items = items.min(limits.dirty_items);
+        let chunks = chunks.min(limits.dirty_chunks);
         let before = core::mem::replace(&mut self.dirty_max, (items, chunks));
         items > before.0 || chunks > before.1
     }

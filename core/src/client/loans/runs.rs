@@ -4,6 +4,7 @@
 
 use super::Loans;
 use crate::client::budget::{DirtyBudget, Share};
+use crate::client::fs::pools::admission::Effect;
 use crate::format::extent::Extent;
 use crate::format::records::Pool;
 use crate::format::run::SEGMENT_BLOCKS;
@@ -24,7 +25,7 @@ pub(in crate::client) struct Piece {
 
 impl Loans<'_> {
     /// How much of the dirty budget the runs of one transaction can hold with the blocks that are
-    /// here: all of it, or some sixteenths.
+    /// here: all of it, or a part.
     pub(in crate::client) fn fitting(&mut self) -> DirtyBudget {
         if self.fitting.1 != self.runs.changes() {
             self.fitting = (self.find_fitting(), self.runs.changes());
@@ -32,9 +33,27 @@ impl Loans<'_> {
         self.fitting.0
     }
 
+    /// Whether the runs of one transaction can hold this much with the blocks that are here.
+    pub(super) fn holds(&self, dirty: DirtyBudget) -> bool {
+        fits(self.longest(), dirty.share())
+    }
+
     fn find_fitting(&self) -> DirtyBudget {
-        let all = self.limits.dirty;
-        // The longest, ascending.
+        let (all, longest) = (self.limits.dirty, self.longest());
+        // A binary search: `low` parts fit, `high` parts do not.
+        let (mut low, mut high, mut parts) = (0, DirtyBudget::PARTS + 1, DirtyBudget::PARTS);
+        while low + 1 < high {
+            match fits(longest.clone(), all.parts(parts).share()) {
+                true => low = parts,
+                false => high = parts,
+            }
+            parts = low.midpoint(high);
+        }
+        all.parts(low)
+    }
+
+    /// The lengths of the longest extents, ascending.
+    fn longest(&self) -> Vec<u64, RUNS_MAX> {
         let mut longest = Vec::<u64, RUNS_MAX>::new();
         for len in self.runs.extents().iter().map(Extent::len) {
             let at = longest.partition_point(|other| *other < len);
@@ -45,8 +64,7 @@ impl Loans<'_> {
                 longest[at - 1] = len;
             }
         }
-        let part = (1..=16).rev().map(|part| all.sixteenths(part));
-        part.into_iter().find(|part| fits(longest.clone(), part.share())).unwrap_or_default()
+        longest
     }
 
     /// Reserves blocks and numbers for the runs of these items: as many pieces as a transaction can
@@ -74,10 +92,11 @@ impl Loans<'_> {
     /// that was in vain.
     fn want_runs(&mut self) {
         self.runs_wanted = true;
+        self.counters.stalls += 1;
         if core::mem::take(&mut self.runs_lent) {
             self.vain = self.vain.saturating_add(1);
             self.counters.vain += 1;
-            self.note_short(false, true);
+            self.note_short(false, Some(Effect::Frees));
             self.short.vain = true;
         }
     }

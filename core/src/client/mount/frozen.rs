@@ -33,7 +33,7 @@ use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use crate::store::settle::data_floor;
+use crate::store::reserves::data_floor;
 use core::time::Duration;
 use outrider_hal::Instant;
 

@@ -118,6 +118,11 @@ impl Orphans {
         self.turn(Stage::Asked, Stage::Waiting);
     }
 
+    /// The next question does not wait for more inodes.
+    pub(super) fn hurry(&mut self) {
+        self.gather_until = Instant(0);
+    }
+
     /// Nothing is asked before this time.
     pub(super) fn ask_later(&mut self, at: Instant) {
         self.ask_at = self.ask_at.max(at);

@@ -232,12 +232,17 @@ impl<'m> Slots<'m> {
 
     /// Begins a deletion; says whether there was a free slot.
     pub(super) fn begin_deletion(&mut self, ino: Ino) -> bool {
+        self.begin_background(ino, Task::delete(ino))
+    }
+
+    /// Begins a task that frees space of an inode, in a slot for deletions, if one is free.
+    pub(super) fn begin_background(&mut self, ino: Ino, task: Task) -> bool {
         let mut states = self.states.iter().enumerate().skip(self.requests);
         let Some((at, _)) = states.find(|(_, state)| state.stage == Stage::Free) else {
             return false;
         };
         self.enter(at, op::RequestId(0));
-        self.bodies[at].task = Task::delete(ino);
+        self.bodies[at].task = task;
         self.bodies[at].deletes = Some(ino);
         true
     }

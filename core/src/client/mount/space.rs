@@ -36,7 +36,12 @@ impl Mount<'_> {
                 self.slots.body(at).task.tell_space(is_free);
                 self.slots.stand(at, Stage::Ready);
             }
-            None => self.slots.stand(at, Stage::Parked(Park::Space { blocks, until })),
+            None => {
+                if self.statfs.volume.blocks_available < blocks {
+                    self.reclaim_preallocation(now);
+                }
+                self.slots.stand(at, Stage::Parked(Park::Space { blocks, until }));
+            }
         }
     }
 
@@ -64,8 +69,7 @@ impl Mount<'_> {
     fn has_space(&self, now: Instant, blocks: u64, until: Instant) -> Option<bool> {
         let (numbers, is_up) = (&self.statfs.volume, self.way.session.is_up());
         let age = self.config.timing.statfs_age;
-        // What was used here since the last transaction counts as free there.
-        let free = numbers.blocks_available.saturating_sub(self.loans.blocks.used.count());
+        let free = numbers.blocks_available;
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
         // With much more than that nobody has to be asked first.
         let is_ample = free >= wanted.saturating_add(numbers.blocks / 8);
@@ -75,7 +79,7 @@ impl Mount<'_> {
         if !self.statfs.are_good(now, age, is_up) {
             return None;
         }
-        let until = if self.is_freeing() { until.plus(FREEING_MAX) } else { until };
+        let until = if self.expects_space(now) { until.plus(FREEING_MAX) } else { until };
         match free >= wanted {
             true => Some(true),
             false => (is_up && until <= now).then_some(false),

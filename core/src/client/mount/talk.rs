@@ -17,9 +17,7 @@
 //! What this module deliberately doesn't know: connections.
 
 use super::orphans::ASKED_MAX;
-use super::slots::Park;
 use super::{Life, Mount, Violation, file_locks};
-use crate::client::op;
 use crate::client::transaction::Durable;
 use crate::format::key::Key;
 use crate::format::wire::message::{
@@ -76,42 +74,6 @@ pub(super) struct RootQuestion {
     pub(super) at: Instant,
     /// It was made because no known root can be read.
     pub(super) wanted: bool,
-}
-
-/// The volume's numbers, as the server last told them. They are under no lock.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Numbers {
-    pub(super) volume: op::Statfs,
-    at: Option<Instant>,
-    asked: bool,
-    /// They are not asked for before this time.
-    retry_at: Instant,
-}
-
-impl Numbers {
-    pub(super) fn new(blocks: u64) -> Numbers {
-        let volume =
-            op::Statfs { blocks, blocks_free: 0, blocks_available: 0, inodes: 0, inodes_free: 0 };
-        Numbers { volume, at: None, asked: false, retry_at: Instant(0) }
-    }
-
-    /// Whether they may be told: they are new enough, or there is no server to ask for others.
-    pub(super) fn are_good(&self, now: Instant, age: core::time::Duration, is_up: bool) -> bool {
-        self.at.is_some_and(|at| !is_up || now < at.plus(age))
-    }
-
-    pub(super) fn learn(&mut self, now: Instant, told: &Statfs) {
-        // Of each inode's number there is a lot; the blocks run out before.
-        let inodes = u64::MAX >> 1;
-        self.volume = op::Statfs {
-            blocks: told.blocks,
-            blocks_free: told.blocks_free,
-            blocks_available: told.blocks_free,
-            inodes,
-            inodes_free: inodes - told.ino_next.0.min(inodes),
-        };
-        self.at = Some(now);
-    }
 }
 
 impl<'m> Mount<'m> {
@@ -269,10 +231,7 @@ impl<'m> Mount<'m> {
             Taken::Lent => self.on_lent(),
             Taken::Durable(done) => self.on_transaction_done(now, done)?,
             Taken::Root(root) => self.on_root(now, &root)?,
-            Taken::Numbers(numbers) => {
-                self.statfs.asked = false;
-                self.statfs.learn(now, &numbers);
-            }
+            Taken::Numbers(numbers) => self.statfs.learn(now, &numbers),
             Taken::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
             Taken::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
         }
@@ -370,10 +329,7 @@ impl<'m> Mount<'m> {
                     self.orphans.abandon();
                 }
             }
-            Kind::Statfs => {
-                self.statfs.asked = false;
-                self.statfs.retry_at = later;
-            }
+            Kind::Statfs => self.statfs.on_failed(later),
             Kind::Root => {
                 self.root_question = None;
                 self.ask_root_at = later;
@@ -410,35 +366,8 @@ impl<'m> Mount<'m> {
             self.root_question = Some(RootQuestion { at: now, wanted: self.root_wanted });
             self.ask_root_at = now.plus(self.config.timing.renew);
         }
-        let due = self.numbers_due().is_some_and(|due| due <= now);
-        if due && self.ask(&ClientRequest::Statfs) {
-            self.counters.statfs += 1;
-            self.statfs.asked = true;
-        }
+        self.ask_numbers(now);
         self.ask_about_orphans(now);
-    }
-
-    /// When the volume's numbers are to be asked for: once at the start, for there may be no server
-    /// when they are wanted, and whenever somebody waits for newer ones, or for what they may say.
-    pub(super) fn numbers_due(&self) -> Option<Instant> {
-        let Numbers { at, asked, retry_at, .. } = self.statfs;
-        let wanted = at.is_none() || self.slots.waits(|park| *park == Park::Statfs);
-        let awaits = self.slots.waits(|park| matches!(park, Park::Space { .. }));
-        let old = at.map(|at| at.plus(self.config.timing.statfs_age)).filter(|_| awaits);
-        let due = if wanted { Some(retry_at) } else { old.map(|old| old.max(retry_at)) };
-        due.filter(|_| !asked)
-    }
-
-    /// Answers who wants to know them. Without a server, or a lease, that is what was heard last:
-    /// umount(8) asks before it unmounts.
-    pub(super) fn step_numbers(&mut self, now: Instant) {
-        if !self.statfs.are_good(now, self.config.timing.statfs_age, self.way.session.is_up()) {
-            return;
-        }
-        while let Some(at) = self.slots.oldest_parked(|park| *park == Park::Statfs) {
-            self.slots.body(at).unleased = true;
-            self.finish(at, Ok(op::Reply::Statfs(self.statfs.volume)));
-        }
     }
 
     /// Sends a request, if there is room for it.

@@ -23,6 +23,7 @@ use crate::format::wire::message::{
     ClientRequest, LockTell, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
     ServerAnswer, ServerRequest, Statfs, TransactionDone,
 };
+use crate::format::wire::message::{LoanPurpose, LoanRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Ino, Seq, Term};
 use crate::lock::{LockName, Mode, ToClient, ToServer};
@@ -295,7 +296,8 @@ impl Rig {
                 let (blocks, blocks_free, ino_next) = (1 << 14, 1 << 13, Ino(9));
                 Outcome::Done(ServerAnswer::Statfs(Statfs { blocks, blocks_free, ino_next }))
             }
-            Some(Incoming::Request(ClientRequest::Loan(_))) => {
+            Some(Incoming::Request(ClientRequest::Loan(request))) => {
+                assert_eq!(request.purpose, LoanPurpose::Unstated, "the server lacks the feature");
                 self.loans += 1;
                 Outcome::Failed(self.manners.loans.unwrap_or(ErrorCode::NoSpace), None)
             }
@@ -653,6 +655,26 @@ fn refusals_with_a_success_between_them_are_forgotten() {
         rig.run(Duration::from_millis(700));
     }
     assert_eq!(rig.mount.state(), MountState::Mounted);
+}
+
+/// The session still holds a request that was encoded for a leader with the feature.
+#[test]
+fn loan_purpose_is_not_resent_to_a_server_without_the_feature() {
+    let mut rig = Rig::new();
+    let request = LoanRequest {
+        number: 1,
+        data_blocks: 0,
+        run_blocks: 128,
+        inodes: 0,
+        run_ids: 0,
+        journal_blocks: 0,
+        purpose: LoanPurpose::Delete,
+        returned: PoolParts::default(),
+    };
+    rig.mount.loans.close();
+    rig.mount.way.session.request(&ClientRequest::Loan(request)).unwrap();
+    rig.run(Duration::from_secs(1));
+    assert_eq!(rig.loans, 1);
 }
 
 #[test]

@@ -71,8 +71,7 @@ impl Mount<'_> {
         } else if self.due.dirty_since.is_none() {
             self.due.dirty_since = Some(now);
         }
-        let max = self.transactions.dirty_max(&mut self.loans);
-        let is_wider = self.items.narrow(max.dirty_items, max.dirty_chunks);
+        let is_wider = self.narrow_dirty_budget();
         // What has become durable counts as dirty until it has been gone through.
         is_wider || self.items.usage().dirty_items < before
     }

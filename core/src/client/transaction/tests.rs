@@ -4,6 +4,7 @@
 extern crate std;
 
 use super::super::budget::Share;
+use super::super::fs::pools::admission::{Attempts, Effect};
 use super::super::items::{Edit, Needs, Range, Stop, Wait, key};
 use super::super::loans::{LoanLimits, Loans};
 use super::{DirtyBudget, Failure, ItemCache, NotNow, Transactions, is_decided, items};
@@ -350,7 +351,7 @@ impl World {
         let name: items::Key =
             KeyBytes::from(Key::inode(Ino(number))).as_bytes().try_into().unwrap();
         if self.narrows {
-            let max = self.transactions.dirty_max(&mut self.loans);
+            let max = self.loans.fitting();
             self.items.narrow(max.dirty_items, max.dirty_chunks);
         }
         let exists = self.model.contains_key(&name);
@@ -762,7 +763,7 @@ fn everything_happens() {
         for step in steps.current() {
             world.take(step);
             world.loans.step();
-            starved += u32::from(world.loans.is_starved());
+            starved += u32::from(!world.loans.blocks.runs.admits(Effect::Grows));
         }
         unwritten += u32::from(!world.open_is_empty());
         world.finish();
@@ -841,7 +842,7 @@ fn splinters_are_exchanged_when_they_leave_no_room() {
     assert_eq!(answer(loans, &splinters), 0);
     // They are too few blocks for a transaction, and too many extents to be lent more.
     let few = loans.run_blocks();
-    assert!(few == 17 && loans.inos.peek(Ino(1), false).is_none());
+    assert!(few == 17 && loans.fitting() == DirtyBudget::default());
     assert!(answer(loans, &[]) > 0 && loans.run_blocks() < few);
     assert!(loans.request().is_none());
     loans.retry();
@@ -862,11 +863,9 @@ fn only_a_refusal_says_that_there_is_no_space() {
         loans.handle_sent();
         number
     };
-    let mut waits = [None; 2];
-    let mut fails = |loans: &mut Loans<'_>| {
-        let [ino, block] = &mut waits;
-        [loans.inos.want(ino), loans.blocks.want(block, false)] == [true; 2]
-    };
+    let (mut since, mut attempts) = (None, Attempts::default());
+    let mut fails =
+        |loans: &mut Loans<'_>| loans.blocks.runs.want(Effect::Grows, &mut since, &mut attempts);
     let ids = PoolPartRecord::new(PoolPart { pool: Pool::RunIds, start: 9, count: 64 });
     let number = ask(loans);
     loans.handle_loan(&Loan { number, lent: PoolParts::new(&[ids]).unwrap() });

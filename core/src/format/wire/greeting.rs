@@ -141,6 +141,8 @@ pub const FEATURE_CARDS: u64 = 2;
 pub const FEATURE_FILE_LOCKS: u64 = 4;
 /// In [`Hello::features`]: guests can ask who has locked a file.
 pub const FEATURE_HOLDERS: u64 = 8;
+/// Feature: a loan request states its purpose, which decides the reserves that it may use.
+pub const FEATURE_LOAN_PURPOSE: u64 = 16;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

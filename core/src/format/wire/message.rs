@@ -46,10 +46,10 @@ pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockRecor
 pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
 pub use space::{
-    FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanRecord, LoanRequest, LoanRequestRecord, ManifestRoot,
-    Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RootNowRecord,
-    RootRecord, RunRecord, Transaction, TransactionDone, TransactionDoneRecord, TransactionRecord,
-    USED_MAX,
+    FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRecord, LoanRequest, LoanRequestRecord,
+    ManifestRoot, Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow,
+    RootNowRecord, RootRecord, RunRecord, Transaction, TransactionDone, TransactionDoneRecord,
+    TransactionRecord, USED_MAX,
 };
 pub use status::{
     ClientList, ClientStanding, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Statfs,

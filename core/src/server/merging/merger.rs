@@ -31,7 +31,8 @@
 //!
 //! What this module deliberately doesn't know: what to merge, and the device.
 
-use super::space::{Holder, Taken, blocks_for, end_merge};
+use super::room::Placement;
+use super::space::{Holder, Taken, end_merge};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
@@ -164,10 +165,10 @@ impl<'m> Merger<'m> {
     }
 
     /// Begins to merge what was chosen, in this place among the requests.
-    pub(in crate::server) fn begin(&mut self, place: usize, choice: &Choice) {
+    pub(in crate::server) fn begin(&mut self, place: usize, choice: &Choice, placement: Placement) {
         (self.stage, self.place, self.pause) = (Stage::Taking, Some(place), Pause::Not);
         (self.write_failed, self.failed) = (None, None);
-        self.taken.wanted = blocks_for(choice);
+        self.taken.plan(choice, placement);
         self.merge.as_deref_mut().expect("carved").begin(choice);
     }
 
@@ -191,7 +192,7 @@ impl<'m> Merger<'m> {
         self.abandon();
         (self.stage, self.pause, self.place) = (Stage::Resting, Pause::Not, None);
         if !is_active(Mutant::StaleTermMemory) {
-            self.taken.begin(0);
+            self.taken.clear();
         }
     }
 
@@ -324,7 +325,8 @@ impl<'m> Merger<'m> {
             Merged::Block if self.is_writing() => Ok(self.wait_for_write()),
             Merged::Block => unreachable!("a merge gets on with the memory it has"),
             Merged::Space => {
-                (self.stage, self.taken.wanted) = (Stage::Taking, self.run_blocks);
+                self.taken.want_more(self.run_blocks);
+                self.stage = Stage::Taking;
                 Ok(Progress::More)
             }
             Merged::Change if self.is_writing() => Ok(self.wait_for_write()),
@@ -349,7 +351,7 @@ impl<'m> Merger<'m> {
             change = Change { remove: &[], add: &[] };
         }
         end_merge(&change, Holder::Leader(cx.store.term().round()), &left, cx)?;
-        self.taken.begin(0);
+        self.taken.clear();
         self.stage = Stage::Ending;
         Ok(Progress::Done)
     }
@@ -365,7 +367,7 @@ impl<'m> Merger<'m> {
         }
         let nothing = Change { remove: &[], add: &[] };
         end_merge(&nothing, Holder::Leader(cx.store.term().round()), &self.taken.extents, cx)?;
-        self.taken.begin(0);
+        self.taken.clear();
         self.stage = Stage::Ending;
         Ok(Progress::Done)
     }

@@ -13,7 +13,8 @@
 //! # When
 //!
 //! When a level has too many runs; and, on a volume that is left alone, when what was deleted is
-//! worth it: see [`sweeps`](super::sweeps).
+//! worth it: see [`sweeps`](super::sweeps). Also when a loan finds no space: see
+//! [`reclaim`](super::reclaim).
 //!
 //! # Invariants
 //!
@@ -32,7 +33,9 @@
 
 use super::helper::Space;
 use super::job::Job;
-use super::space::{Holder, Taken, blocks_for};
+use super::reclaim::Reclaim;
+use super::room::{Placement, Room};
+use super::space::{Holder, Taken};
 use super::sweeps::Sweeps;
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Error, Stop};
@@ -40,7 +43,7 @@ use crate::format::root::LEVELS;
 use crate::format::wire::message::RUNS_MAX;
 use crate::format::{ClientId, RunId};
 use crate::lsm::choose::{
-    Choice, Chooser, Chosen, Field, LOWERS_MAX, Policy, UPPERS_MAX, move_down,
+    Bounds, Choice, Chooser, Chosen, Field, LOWERS_MAX, Policy, UPPERS_MAX, move_down,
 };
 use crate::lsm::manifest::{Manifest, Run};
 use crate::mutant::{Mutant, is_active};
@@ -60,6 +63,8 @@ const JOBS_MAX: usize = 8;
 const BUSY_MAX: usize = (JOBS_MAX + 1) * (UPPERS_MAX + LOWERS_MAX);
 /// Entries of the manifest looked at in one run.
 const CHOOSER_STEPS: u32 = 16;
+/// The delay of a choice that only waits for the server's next steps.
+const MOMENT: Duration = Duration::from_millis(1);
 /// The server itself tries so often to read a run before it takes it for damaged.
 const TRIES: u8 = 3;
 /// Runs that couldn't be read, and are remembered. One more makes the first forgotten, until it is
@@ -78,9 +83,11 @@ enum Stage {
     Lent,
     /// What is to be done is done, and becomes durable.
     Ending,
+    /// Space is too tight for the client that was to merge.
+    Declined,
     /// There was nothing.
     Idle,
-    Failed,
+    Failed(Error),
 }
 
 /// What is chosen for.
@@ -90,6 +97,8 @@ pub(in crate::server) enum Aim {
     Levels,
     /// The volume is quiet: what was deleted is to go, with this much patience.
     Sweep(u64),
+    /// Space is needed: the same, at once.
+    Reclaim(u64),
 }
 
 /// Who is to merge what is being chosen.
@@ -139,6 +148,11 @@ pub(in crate::server) struct Planner<'m> {
     is_failing: bool,
     /// The last failure was for want of space.
     is_cramped: bool,
+    /// When the last choice began, only the server had room to merge.
+    pub(in crate::server) is_tight: bool,
+    /// Where the outputs of what was chosen go.
+    pub(in crate::server) placement: Placement,
+    pub(in crate::server) reclaim: Reclaim,
     /// There is somebody who can merge.
     pub(in crate::server) is_manned: bool,
     pub(in crate::server) last_asked: ClientId,
@@ -168,6 +182,9 @@ impl<'m> Planner<'m> {
             not_before: None,
             is_failing: false,
             is_cramped: false,
+            is_tight: false,
+            placement: Placement::default(),
+            reclaim: Reclaim::default(),
             is_manned: true,
             last_asked: ClientId(0),
             sweeps: Sweeps::NEW,
@@ -186,6 +203,7 @@ impl<'m> Planner<'m> {
         (self.stage, self.place, self.is_doomed) = (Stage::Resting, None, false);
         (self.not_before, self.is_failing, self.is_cramped) = (None, false, false);
         (self.is_manned, self.sweeps) = (true, Sweeps::NEW);
+        (self.is_tight, self.reclaim) = (false, Reclaim::default());
         self.unread.clear();
     }
 
@@ -224,12 +242,24 @@ impl<'m> Planner<'m> {
         if self.is_wanted(&level_runs, own) {
             return Some(Aim::Levels);
         }
-        let patience = self.sweeps.due(now)?;
+        let sweep = self.sweeps.due(now).map(Aim::Sweep);
+        let aim = self.reclaim.patience().map(Aim::Reclaim).or(sweep)?;
         if self.is_at_work() || !own.is_empty() {
-            self.sweeps.put_off(now);
+            self.put_off(now);
             return None;
         }
-        Some(Aim::Sweep(patience))
+        Some(aim)
+    }
+
+    /// What is due cannot begin now.
+    pub(in crate::server) fn put_off(&mut self, now: Instant) {
+        self.sweeps.put_off(now);
+        self.reclaim.put_off(now);
+    }
+
+    /// What is due begins after a moment.
+    pub(in crate::server) fn defer(&mut self, now: Instant) {
+        self.not_before = Some(now.plus(MOMENT));
     }
 
     /// A transaction has brought runs.
@@ -247,7 +277,9 @@ impl<'m> Planner<'m> {
 
     /// When to look again whether something is due.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
-        let look = self.not_before.or(self.sweeps.poll_timeout());
+        let look =
+            [self.sweeps.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();
+        let look = self.not_before.or(look);
         let look = look.filter(|_| self.place.is_none());
         let jobs = self.jobs.iter().flat_map(|job| [job.lost_at(), job.slow_at()]);
         jobs.flatten().chain(look).min()
@@ -275,14 +307,11 @@ impl<'m> Planner<'m> {
     pub(in crate::server) fn begin(&mut self, place: usize, aim: Aim, executor: Executor) {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
         (self.aim, self.executor, self.is_doomed) = (aim, executor, false);
-        let policy = if self.is_cramped { self.policy.smallest() } else { self.policy };
         let patience = match aim {
             Aim::Levels => None,
-            Aim::Sweep(patience) => Some(patience),
+            Aim::Sweep(patience) | Aim::Reclaim(patience) => Some(patience),
         };
-        let chooser = self.chooser.as_deref_mut().expect("carved");
-        chooser.adopt(policy);
-        chooser.aim(patience);
+        self.chooser.as_deref_mut().expect("carved").aim(patience);
     }
 
     /// Begins to choose for the server itself.
@@ -299,12 +328,14 @@ impl<'m> Planner<'m> {
     /// The runs of the manifest have changed.
     pub(in crate::server) fn on_changed(&mut self) {
         self.counters.merges += 1;
-        self.is_cramped = false;
+        // A merge that failed for lack of space may fit now.
+        self.is_failing &= !core::mem::take(&mut self.is_cramped);
         self.look_again();
     }
 
     /// What was busy is so no more.
     pub(in crate::server) fn look_again(&mut self) {
+        self.reclaim.wake();
         if !self.is_failing {
             self.not_before = None;
         }
@@ -313,8 +344,12 @@ impl<'m> Planner<'m> {
     /// A merge was given up.
     pub(in crate::server) fn on_failed(&mut self, now: Instant, pause: Duration, is_cramped: bool) {
         self.counters.failures += 1;
-        self.is_cramped |= is_cramped;
+        if is_cramped && !core::mem::replace(&mut self.is_cramped, true) {
+            // The smallest merge is tried at once.
+            return self.defer(now);
+        }
         self.sweeps.on_nothing();
+        self.reclaim.abandon();
         (self.not_before, self.is_failing) = (Some(now.plus(pause)), true);
     }
 
@@ -379,11 +414,10 @@ impl<'m> Planner<'m> {
             (Stage::Idle, _) => match self.aim {
                 Aim::Levels => self.not_before = Some(now.plus(MERGE_LOOK)),
                 Aim::Sweep(_) => self.sweeps.on_nothing(),
+                Aim::Reclaim(patience) => self.reclaim.on_nothing(patience),
             },
-            (Stage::Failed, _) => {
-                let is_cramped = self.is_cramped;
-                self.on_failed(now, MERGE_RETRY, is_cramped);
-            }
+            (Stage::Declined, _) => self.defer(now),
+            (Stage::Failed(error), _) => self.on_failed(now, MERGE_RETRY, error == Error::NoSpace),
             (
                 Stage::Resting
                 | Stage::Starting
@@ -417,8 +451,9 @@ impl<'m> Planner<'m> {
             | Stage::Chosen
             | Stage::Lent
             | Stage::Ending
+            | Stage::Declined
             | Stage::Idle
-            | Stage::Failed => Ok(Progress::Known),
+            | Stage::Failed(_) => Ok(Progress::Known),
         };
         match advanced {
             Ok(progress) => Ok(progress),
@@ -429,8 +464,7 @@ impl<'m> Planner<'m> {
                 {
                     *space = Space::Back(Instant(0));
                 }
-                self.is_cramped |= error == Error::NoSpace;
-                self.stage = Stage::Failed;
+                self.stage = Stage::Failed(error);
                 Ok(Progress::Known)
             }
         }
@@ -443,7 +477,25 @@ impl<'m> Planner<'m> {
         Some(&mut member.helper.spaces[usize::from(place)])
     }
 
+    /// Fits the choice to the free space. Returns whether the executor can merge in it.
+    fn fit(&mut self, cx: &mut Context<'_, '_>) -> Result<bool, Stop> {
+        let room = Room::measure(cx)?;
+        let is_remote = self.executor != Executor::Server;
+        self.is_tight = room.is_tight();
+        self.placement = room.placement(is_remote, self.reclaim.is_urgent());
+        let bounds = match self.is_cramped {
+            true => Bounds::SMALLEST,
+            false => room.bounds(self.placement, if is_remote { self.run_blocks } else { 0 }),
+        };
+        self.chooser.as_deref_mut().expect("carved").bound(bounds);
+        Ok(!(is_remote && self.is_tight))
+    }
+
     fn choose(&mut self, cx: &mut Context<'_, '_>, own: &[Run]) -> Result<Progress, Stop> {
+        if self.stage == Stage::Starting && !self.fit(cx)? {
+            self.stage = Stage::Declined;
+            return Ok(Progress::Known);
+        }
         let (mut busy, mut pending) = self.busy(own);
         if is_active(Mutant::CompactionBusyIgnored) {
             busy.clear();
@@ -476,13 +528,12 @@ impl<'m> Planner<'m> {
                     return Ok(Progress::Known);
                 }
                 Chosen::Choice => {
-                    let wanted = blocks_for(chooser.choice()) + self.run_blocks;
                     self.stage = match (chooser.choice().moved(), self.executor) {
                         (Some(_), _) => Stage::Moving,
                         (None, Executor::Server) => Stage::Chosen,
                         (None, Executor::Client(..)) => Stage::Lending,
                     };
-                    self.taken.begin(wanted);
+                    self.taken.begin(chooser.choice(), self.placement, self.run_blocks);
                     return Ok(match self.stage {
                         Stage::Chosen => Progress::Known,
                         _ => Progress::More,

@@ -13,6 +13,7 @@
 //!
 //! What this module deliberately doesn't know: what is merged, and when a commit is durable.
 
+use super::room::Placement;
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::records::{LIST_MAX, LoanKey, OwnerKind, Pool, QuarantineKey};
@@ -23,12 +24,14 @@ use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::mutant::{Mutant, is_active};
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
 use crate::store::edits::Place;
-use crate::store::settle::FREE_MIN;
+use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
 /// A shorter extent is of no use, if more is wanted.
 const PIECE_MIN: u64 = 16;
+/// Outputs that a merge into fragments leaves unplanned, in case its estimate is too low.
+const SPARE_RUNS: u64 = 2;
 /// Lists of this part and later ones are those of merges; the ones before are of reserves.
 const PART: u16 = 1 << 15;
 
@@ -76,16 +79,80 @@ pub(in crate::server) struct Taken {
     pub(in crate::server) extents: Vec<Extent, CHANGE_MAX>,
     /// What of it the merge is to get, once that is durable, each for the run of this number.
     pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
-    /// Blocks that are still to be taken.
-    pub(in crate::server) wanted: u64,
+    /// Blocks that are still to be taken. In fragments only blocks for items count.
+    wanted: u64,
+    placement: Placement,
+    /// The mean length of the inputs.
+    input_blocks: u64,
 }
 
 impl Taken {
-    /// Begins to take for what was chosen.
-    pub(in crate::server) fn begin(&mut self, wanted: u64) {
+    /// Forgets what was taken.
+    pub(in crate::server) fn clear(&mut self) {
         self.extents.clear();
         self.grants.clear();
-        self.wanted = wanted;
+    }
+
+    /// Sets how much is to be taken for a choice, and where.
+    pub(in crate::server) fn plan(&mut self, choice: &Choice, placement: Placement) {
+        let blocks: u64 = choice.runs().map(|run| run.entry.blocks()).sum();
+        let items: u64 = choice.runs().map(|run| u64::from(run.entry.item_blocks.get())).sum();
+        // A tail begins a run of its own.
+        let tail = u64::from(choice.tail_after.is_some());
+        self.wanted = match placement.uses_fragments {
+            true => items + items / 32 + 1 + tail * RUN_BLOCKS_MIN,
+            false => blocks + blocks / 32 + 4 + tail * SEGMENT_BLOCKS / 4,
+        };
+        (self.placement, self.input_blocks) = (placement, blocks / choice.runs().count() as u64);
+    }
+
+    /// Begins to take for a client, which cannot ask for more and so gets `extra` blocks.
+    pub(in crate::server) fn begin(&mut self, choice: &Choice, placement: Placement, extra: u64) {
+        self.clear();
+        self.plan(choice, placement);
+        self.wanted += extra;
+    }
+
+    /// What was taken has not sufficed.
+    pub(in crate::server) fn want_more(&mut self, run_blocks: u64) {
+        self.wanted = if self.placement.uses_fragments { LONG_BLOCKS } else { run_blocks };
+    }
+
+    /// The next extent, of `room` more that the merge can have, and how much of it counts.
+    fn find(
+        &self,
+        room: u64,
+        run_blocks: u64,
+        cx: &mut Context<'_, '_>,
+    ) -> Result<Option<(Extent, Extent, u64)>, Stop> {
+        let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
+        let free = trees.free.free_blocks();
+        let most = run_blocks.min(free.saturating_sub(self.placement.floor));
+        if room == 0 || most == 0 {
+            return Ok(None);
+        }
+        if !self.placement.uses_fragments {
+            // Pieces of one size: the last would be too short to be of use.
+            let pieces = self.wanted.div_ceil(run_blocks).clamp(1, room);
+            let piece = self.wanted.div_ceil(pieces).min(most);
+            let found = find_for_run(piece, trees, cache, cx.pins)?;
+            let found = found.map(|whole| (whole, part_for_run(whole, piece, trees)));
+            let found = found.filter(|(_, part)| part.len() >= piece.min(PIECE_MIN));
+            return Ok(found.map(|(whole, part)| (whole, part, part.len())));
+        }
+        let all = with_overhead(self.wanted);
+        let mut least = with_overhead(self.wanted.div_ceil(room.saturating_sub(SPARE_RUNS).max(1)));
+        if free < data_floor(cx.volume_blocks) {
+            // Shorter runs than the inputs would take more of the reserves for indices and filters.
+            least = least.max(self.input_blocks.min(all));
+        }
+        let Some(whole) = trees.free.find(least.min(most), cache, cx.pins)? else {
+            return Ok(None);
+        };
+        // A run of no more than this length can be moved into fragments by a later merge.
+        let (part, _) = whole.split(least.max(all.min(2 * LONG_BLOCKS)).min(most));
+        let items = part.len().saturating_sub(overhead(part.len()));
+        Ok((items > 0).then_some((whole, part, items)))
     }
 
     /// Takes one extent, and a number for the run that it is for. `inputs` runs are merged. Whether
@@ -97,20 +164,8 @@ impl Taken {
         run_blocks: u64,
         cx: &mut Context<'_, '_>,
     ) -> Result<bool, Stop> {
-        let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
         let room = CHANGE_MAX.saturating_sub(inputs + self.extents.len()) as u64;
-        // Pieces of one size: the last would be too short to be of use.
-        let pieces = self.wanted.div_ceil(run_blocks).clamp(1, room.max(1));
-        let spare = trees.free.free_blocks().saturating_sub(FREE_MIN);
-        let piece = self.wanted.div_ceil(pieces).min(run_blocks).min(spare);
-        let found = match piece {
-            0 => None,
-            _ if room == 0 => None,
-            _ => find_for_run(piece, trees, cache, cx.pins)?,
-        };
-        let part = found.map(|whole| (whole, part_for_run(whole, piece, trees)));
-        let part = part.filter(|(_, part)| part.len() >= piece.min(PIECE_MIN));
-        let (whole, part) = part.ok_or(Error::NoSpace)?;
+        let (whole, part, counted) = self.find(room, run_blocks, cx)?.ok_or(Error::NoSpace)?;
         let mut taken = self.extents.clone();
         let at = taken.partition_point(|other| other.start() < part.start());
         taken.insert(at, part).expect("there is room");
@@ -127,7 +182,7 @@ impl Taken {
         self.extents = taken;
         self.grants.push((trees.next_run, part)).expect("as many as were taken");
         trees.next_run = trees.next_run.next();
-        self.wanted = self.wanted.saturating_sub(part.len());
+        self.wanted = self.wanted.saturating_sub(counted);
         Ok(self.wanted == 0 || room == 1)
     }
 }
@@ -188,9 +243,12 @@ pub(in crate::server) fn give_back(
     Ok(true)
 }
 
-/// About as many blocks as what is made of these runs will take. A tail begins a run of its own.
-pub(in crate::server) fn blocks_for(choice: &Choice) -> u64 {
-    let blocks: u64 = choice.runs().map(|run: &Run| run.entry.blocks()).sum();
-    let tail = if choice.tail_after.is_some() { SEGMENT_BLOCKS / 4 } else { 0 };
-    blocks + blocks / 32 + 4 + tail
+/// The most blocks that index and filter take of a run of this length.
+fn overhead(blocks: u64) -> u64 {
+    2 + blocks / 24
+}
+
+/// The length of a run that has room for this many blocks of items.
+fn with_overhead(items: u64) -> u64 {
+    (items + 2 + (items + 2) / 22).max(RUN_BLOCKS_MIN)
 }

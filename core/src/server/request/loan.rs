@@ -5,41 +5,37 @@
 //! * A loan takes several plans. After each, its record holds a whole answer that lends less. Once
 //!   some of it is recorded, it can't be refused any more: whatever the rest fails of, it ends with
 //!   what it has.
-//! * What is kept back for runs and merges never goes to files, nor what is wedged between runs:
-//!   that would grind it to splinters.
+//! * A loan uses only the reserves that its purpose allows: see [`placement`](super::placement).
 //! * A journal is lent once, beside something else, and only of a volume with room to spare.
 //!
 //! What this module deliberately doesn't know: what the space is for, and who might give some back.
 
+use super::placement::{place_data, place_run};
 use super::{
-    Answer, Context, Halt, POOLS, Progress, Scratch, corrupt, emit, find_for_run, is_new,
-    keep_answer, mounted_record, part_for_run,
+    Answer, Context, Halt, POOLS, Progress, Scratch, corrupt, emit, is_new, keep_answer,
+    mounted_record,
 };
-use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Stop};
 use crate::format::extent::Extent;
 use crate::format::journal::{JOURNAL_BLOCKS_MIN, JOURNAL_RUN_IDS};
-use crate::format::layout::FIRST_BLKNO;
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, LIST_MAX, Pool};
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::wire::message::{
-    LOAN_EXTENTS_MAX, Loan, LoanRequest, Payload, PoolPart, PoolPartRecord, PoolParts, ServerAnswer,
+    LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRequest, Payload, PoolPart, PoolPartRecord, PoolParts,
+    ServerAnswer,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, CommitNo, Ino, RunId};
 use crate::lock::GROUP_KEYS;
 use crate::mutant::{Mutant, is_active};
 use crate::store::loans::EXTENTS_HIGH;
-use crate::store::settle::{data_floor, lend_floor, run_zone};
-use crate::store::trees::Trees;
+use crate::store::reserves::{LONG_BLOCKS, data_floor, long_floor, run_zone};
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
 /// Extents of one pool that a loan request takes out of the free trees at the most.
 const TAKES_MAX: u32 = 16;
-/// Shorter extents are of no use for runs: a transaction names few.
-const RUN_PIECE_MIN: u64 = 16;
 /// A journal takes no larger part of what is free for files.
 const JOURNAL_PART: u64 = 8;
 
@@ -57,6 +53,10 @@ pub(in crate::server) struct LoanState {
     takes: u32,
     /// A journal was looked for.
     has_sought_journal: bool,
+    /// What the blocks are for.
+    pub(in crate::server) purpose: LoanPurpose,
+    /// The pool for which the volume has no space.
+    pub(in crate::server) lacks: Option<Pool>,
     /// It has found nothing to lend.
     pub(in crate::server) short: Option<Short>,
     /// It waits for nothing, and ends with what it has.
@@ -114,6 +114,7 @@ fn lend(
         state.lent.extend(lent.iter().map(PoolPartRecord::new));
         return Ok(Progress::Known);
     }
+    state.purpose = request.purpose;
     let wanted = [request.data_blocks, request.run_blocks].map(u64::from);
     let numbers = request.inodes > 0 || request.run_ids > 0 || !request.returned.is_empty();
     let left = *state.left.get_or_insert(wanted);
@@ -215,11 +216,13 @@ fn take(
     let wanted = left[at].min(if at == 0 { u32::MAX.into() } else { SEGMENT_BLOCKS });
     let found = match served || full {
         true => None,
-        false => find_to_lend(pool, wanted, trees, cache, pins)?,
+        false if pool == Pool::Data => place_data(wanted, trees, cache, pins)?,
+        false => place_run(state.purpose, wanted, trees, cache, pins)?,
     };
-    let Some((whole, wanted)) = found else {
+    let Some((whole, part)) = found else {
         let has_some = state.lent.iter().any(|extent| extent.pool == pool as u8);
         if !served && !full && !has_some && !state.is_last {
+            state.lacks = Some(pool);
             return Ok(false);
         }
         left[at] = 0;
@@ -230,10 +233,6 @@ fn take(
             (true, false) => Err(Halt::Refuse(ErrorCode::NoSpace)),
             (true, true) => Err(Halt::Refuse(ErrorCode::TooMany)),
         };
-    };
-    let part = match at {
-        0 => Extent::new(whole.start(), wanted.min(whole.len())),
-        _ => part_for_run(whole, wanted, trees),
     };
     loans.add(part)?;
     let mut lent = state.lent.clone();
@@ -270,8 +269,12 @@ fn take_journal(
     let commit = cx.commit();
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
-    let spare = trees.free.free_blocks().saturating_sub(data_floor(cx.volume_blocks));
+    let floor = data_floor(cx.volume_blocks);
+    let enough = long_floor(floor) + u64::from(request.journal_blocks);
+    let long = trees.free.count_long(LONG_BLOCKS, enough, cache, pins)?;
+    let spare = trees.free.free_blocks().saturating_sub(floor);
     let wanted = u64::from(request.journal_blocks).min(spare / JOURNAL_PART);
+    let wanted = wanted.min(long.saturating_sub(long_floor(floor)));
     // What fits best may be wedged between runs: then the longest there is.
     let is_clear = |best: &Extent| best.start().plus(wanted) <= run_zone(cx.volume_blocks);
     let best = trees.free.find(wanted, cache, pins)?.filter(is_clear);
@@ -302,39 +305,6 @@ fn take_journal(
     cx.store.trees.next_run = RunId(ids.end().0);
     (state.lent, state.commit) = (lent, commit);
     Ok(())
-}
-
-/// A free extent to lend of, and how many blocks. For files it is the one that fits best, if that
-/// lies before the zone for runs, and else the first of the volume.
-fn find_to_lend(
-    pool: Pool,
-    wanted: u64,
-    trees: &Trees,
-    cache: &mut Cache<'_>,
-    pins: &mut Pins<'_>,
-) -> Result<Option<(Extent, u64)>, Stop> {
-    let is_run = pool == Pool::Runs;
-    let volume_blocks = trees.free.volume_blocks();
-    let floor = if is_run { lend_floor(volume_blocks) } else { data_floor(volume_blocks) };
-    let wanted = wanted.min(trees.free.free_blocks().saturating_sub(floor));
-    if wanted == 0 {
-        return Ok(None);
-    }
-    if is_run {
-        let found = find_for_run(wanted, trees, cache, pins)?;
-        let found = found.filter(|found| found.len() >= wanted.min(RUN_PIECE_MIN));
-        return Ok(found.map(|found| (found, wanted)));
-    }
-    let zone = run_zone(volume_blocks);
-    let mark = pins.mark();
-    let best = trees.free.find(wanted, cache, pins)?;
-    let before = best.filter(|best| best.start().0 + best.len().min(wanted) <= zone.0);
-    let found = match before {
-        Some(best) => Some(best),
-        None => trees.free.find_at(FIRST_BLKNO, cache, pins)?,
-    };
-    pins.drop_to(mark);
-    Ok(found.map(|found| (found, wanted)))
 }
 
 fn emit_loan(number: u64, lent: &[PoolPartRecord], to: &mut Answer) {

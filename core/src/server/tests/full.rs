@@ -10,16 +10,28 @@ use crate::format::quorum::{BootId, HostId};
 use crate::format::records::Pool;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
-use crate::format::wire::message::{LoanRequest, PoolPart, PoolPartRecord, PoolParts, Transaction};
+use crate::format::wire::message::{
+    LoanPurpose, LoanRequest, PoolPart, PoolPartRecord, PoolParts, Transaction,
+};
 use crate::server::Counters;
-use crate::store::settle::{RESERVE_TARGET, data_floor, lend_floor};
+use crate::store::reserves::{data_floor, lend_floor};
+use crate::store::settle::RESERVE_TARGET;
 use zerocopy::FromBytes;
 
 /// Asks for blocks for data and for runs, and for inode numbers.
 pub(super) fn loan_request(number: u64, blocks: [u32; 2], inodes: u32) -> LoanRequest<'static> {
     let [data_blocks, run_blocks] = blocks;
     let returned = PoolParts::default();
-    LoanRequest { number, data_blocks, run_blocks, inodes, run_ids: 0, journal_blocks: 0, returned }
+    LoanRequest {
+        number,
+        data_blocks,
+        run_blocks,
+        inodes,
+        run_ids: 0,
+        journal_blocks: 0,
+        purpose: LoanPurpose::Unstated,
+        returned,
+    }
 }
 
 impl Rig {

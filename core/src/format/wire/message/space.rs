@@ -103,8 +103,10 @@ record! {
         returned: U16,
         /// Blocks wanted for a journal.
         journal_blocks: U16,
+        /// What the blocks are for: a [`LoanPurpose`].
+        purpose: u8,
         /// Zero.
-        reserved: [u8; 4],
+        reserved: [u8; 3],
     }
 
     /// Stands before the extents that are lent.
@@ -459,6 +461,36 @@ impl TransactionDone {
     }
 }
 
+/// What a loan is for. It decides which [reserves](crate::store::reserves) the loan may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(u8)]
+pub enum LoanPurpose {
+    /// The only value without `FEATURE_LOAN_PURPOSE`: the blocks for runs may serve any change.
+    #[default]
+    Unstated = 0,
+    /// As [`Grow`](Self::Grow), but no request waits for the loan.
+    Prefetch = 1,
+    /// File data, and changes that add metadata.
+    Grow = 2,
+    /// Writes into blocks that a file already has.
+    Convert = 3,
+    /// Changes that add no metadata.
+    Delete = 4,
+}
+
+impl LoanPurpose {
+    fn parse(byte: u8) -> Result<LoanPurpose, Malformed> {
+        use LoanPurpose::{Convert, Delete, Grow, Prefetch, Unstated};
+        let all = [Unstated, Prefetch, Grow, Convert, Delete];
+        all.get(usize::from(byte)).copied().ok_or(Malformed::Value)
+    }
+
+    /// Removes the purpose from an encoded loan request, for a server without the feature.
+    pub fn clear(request: &mut [u8]) {
+        request[core::mem::offset_of!(LoanRequestRecord, purpose)] = LoanPurpose::Unstated as u8;
+    }
+}
+
 /// A client wants to borrow, and gives back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoanRequest<'p> {
@@ -476,6 +508,8 @@ pub struct LoanRequest<'p> {
     /// Blocks wanted for a journal. They are lent beside something else only, in one extent, and
     /// the numbers for its runs come next in the answer.
     pub journal_blocks: u16,
+    /// What the blocks are for.
+    pub purpose: LoanPurpose,
     /// What is given back.
     pub returned: PoolParts<'p>,
 }
@@ -497,6 +531,7 @@ impl<'p> Content<'p> for LoanRequest<'p> {
             inodes: record.inodes.get(),
             run_ids: record.run_ids.get(),
             journal_blocks: record.journal_blocks.get(),
+            purpose: LoanPurpose::parse(record.purpose)?,
             returned,
         })
     }
@@ -510,7 +545,8 @@ impl<'p> Content<'p> for LoanRequest<'p> {
             run_ids: self.run_ids.into(),
             returned: (self.returned.len() as u16).into(),
             journal_blocks: self.journal_blocks.into(),
-            reserved: [0; 4],
+            purpose: self.purpose as u8,
+            reserved: [0; 3],
         });
         to.put(self.returned.0);
     }
@@ -527,6 +563,7 @@ impl<'p> LoanRequest<'p> {
             inodes: 10240,
             run_ids: 100,
             journal_blocks: 0,
+            purpose: LoanPurpose::Unstated,
             returned,
         }
     }

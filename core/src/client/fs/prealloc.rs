@@ -1,0 +1,177 @@
+//! Speculative preallocation: its size, and its reclaim when the volume is full.
+//!
+//! A file that grows by appends gets unwritten blocks past its end. They are trimmed at close. When
+//! space runs out, a background task trims the files that this mount has preallocated for. A scan
+//! of all inodes finds what a crashed mount has left.
+//!
+//! # Invariants
+//!
+//! * A trim holds the inode's write lock, and frees only unwritten blocks past the end of a file on
+//!   which fallocate(2) has reserved none.
+//! * One background task runs at a time. It skips a file that another task works on, since that
+//!   task may be the one that waits for space.
+
+use super::data::BLOCK;
+use super::read::value_room;
+use super::{Fs, Purpose, Run, Stop, Task, Wait};
+use crate::arena::{Arena, ArenaFull};
+use crate::format::Ino;
+use crate::format::item::{FileKind, Inode};
+use crate::format::key::{FileBlock, ItemKey, Key};
+use crate::lock::{GROUP_KEYS, LockName, Mode};
+use crate::mutant::{Mutant, is_active};
+
+/// Files of one mount that have speculative preallocation at a time. Further ones get none.
+const FILES_MAX: u32 = 4096;
+/// Growing files together aim at no more than this part of the free space.
+const FREE_PART: u64 = 4;
+
+/// The files with speculative preallocation, and the progress of its reclaim.
+pub(super) struct Prealloc<'m> {
+    files: &'m mut [Ino],
+    len: usize,
+    /// The files before this index are still to be trimmed.
+    to_trim: usize,
+    /// The inode numbers that are still to be scanned.
+    to_scan: core::ops::Range<u64>,
+    /// A file that the scan has found.
+    found: Option<Ino>,
+    is_running: bool,
+}
+
+impl<'m> Prealloc<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, handles: u32) -> Result<Prealloc<'m>, ArenaFull> {
+        let files = arena.slice(handles.min(FILES_MAX), |_| Ino(0))?;
+        Ok(Prealloc { files, len: 0, to_trim: 0, to_scan: 0..0, found: None, is_running: false })
+    }
+
+    fn position(&self, ino: Ino) -> Option<usize> {
+        self.files[..self.len].iter().position(|file| *file == ino)
+    }
+
+    /// The most blocks to preallocate for a file when the volume has `free` blocks.
+    pub(super) fn limit(&self, ino: Ino, free: u64) -> u64 {
+        match self.len < self.files.len() || self.position(ino).is_some() {
+            true if is_active(Mutant::PreallocationKept) => u64::MAX,
+            true => free / (FREE_PART * (self.len as u64 + 1)),
+            false => 0,
+        }
+    }
+
+    /// Records a file for which [`limit`](Self::limit) has allowed some blocks.
+    pub(super) fn insert(&mut self, ino: Ino) {
+        if self.position(ino).is_none() {
+            self.files[self.len] = ino;
+            self.len += 1;
+        }
+    }
+
+    pub(super) fn remove(&mut self, ino: Ino) {
+        if let Some(at) = self.position(ino) {
+            self.len -= 1;
+            self.files[at] = self.files[self.len];
+            self.to_trim = self.to_trim.min(self.len);
+        }
+    }
+
+    /// The background task has ended.
+    pub(super) fn on_ended(&mut self) {
+        self.is_running = false;
+    }
+}
+
+impl Fs<'_> {
+    /// Schedules a trim of all files that this mount has preallocated for.
+    pub fn trim_all(&mut self) {
+        if !is_active(Mutant::PreallocationKept) {
+            self.prealloc.to_trim = self.prealloc.len;
+        }
+    }
+
+    /// Schedules a scan of the inodes below `end` for preallocation that no mount remembers.
+    pub fn scan_all(&mut self, end: Ino) {
+        if !self.is_scanning() && !is_active(Mutant::PreallocationKept) {
+            self.prealloc.to_scan = 0..end.0;
+        }
+    }
+
+    /// Whether trims are scheduled that have not started.
+    #[must_use]
+    pub fn is_trimming(&self) -> bool {
+        self.prealloc.to_trim > 0 || self.prealloc.found.is_some()
+    }
+
+    /// Whether inodes are still to be scanned.
+    #[must_use]
+    pub fn is_scanning(&self) -> bool {
+        !self.prealloc.to_scan.is_empty()
+    }
+
+    /// The next background task, which must then be run, and the file that it trims. For a scan
+    /// that is inode 0.
+    pub fn poll_reclaim(&mut self) -> Option<(Ino, Task)> {
+        let prealloc = &mut self.prealloc;
+        if prealloc.is_running {
+            return None;
+        }
+        let (ino, purpose) = if let Some(ino) = prealloc.found.take() {
+            (ino, Purpose::Trim(ino))
+        } else if prealloc.to_trim > 0 {
+            prealloc.to_trim -= 1;
+            let ino = prealloc.files[prealloc.to_trim];
+            (ino, Purpose::Trim(ino))
+        } else if !prealloc.to_scan.is_empty() {
+            // Advanced first, so that a group that cannot be read is passed over.
+            let from = prealloc.to_scan.start;
+            prealloc.to_scan.start = (from | (GROUP_KEYS - 1)).saturating_add(1);
+            (Ino(0), Purpose::Scan(Ino(from.max(1))))
+        } else {
+            return None;
+        };
+        prealloc.is_running = true;
+        Some((ino, Task::new(purpose)))
+    }
+}
+
+impl Run<'_, '_, '_, '_> {
+    /// Frees the speculative preallocation of a file, unless another task works on the file.
+    pub(super) fn trim(&mut self, ino: Ino) -> Result<(), Stop> {
+        match self.give_back(ino) {
+            Err(Stop::Wait(Wait::Busy(_))) => Ok(()),
+            Err(Stop::Fail(error)) => {
+                // The file is gone or unreadable. A later scan finds it if it still has blocks.
+                self.fs.prealloc.remove(ino);
+                Err(error.into())
+            }
+            result => result,
+        }
+    }
+
+    /// Looks for the next file to trim, from this inode to the end of its lock group.
+    pub(super) fn scan(&mut self, from: Ino) -> Result<(), Stop> {
+        self.lock_inodes(&[(from, Mode::Read)])?;
+        let last = LockName::inode(from).range().last();
+        loop {
+            let at = self.task.at.unwrap_or(from.0);
+            if at > from.0 | (GROUP_KEYS - 1) {
+                return Ok(());
+            }
+            let mut room = value_room();
+            let Some(item) = self.next(Key::inode(Ino(at)), last, &mut room)? else {
+                return Ok(());
+            };
+            let ItemKey::Inode(ino) = item.key else { return Ok(()) };
+            let inode = Inode::parse(item.value)?;
+            if inode.kind == FileKind::Regular
+                && inode.nlink > 0
+                && !inode.preallocated
+                && self.extent(ino, FileBlock(inode.size.div_ceil(BLOCK)))?.is_some()
+            {
+                let prealloc = &mut self.fs.prealloc;
+                (prealloc.found, prealloc.to_scan.start) = (Some(ino), ino.0.saturating_add(1));
+                return Ok(());
+            }
+            self.task.at = Some(ino.0.saturating_add(1));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The choice of the free extent that a loan is taken from.
+//!
+//! # Invariants
+//!
+//! * A loan leaves the [floor](crate::store::reserves) of its purpose free, and the corresponding
+//!   long floor free in long extents.
+//! * Fragments are lent for new metadata only while the long extents still hold the reserve for
+//!   deletes. The fragments that remain may be too short for any run.
+
+use super::{find_for_run, part_for_run};
+use crate::block::{Cache, Pins};
+use crate::error::Stop;
+use crate::format::extent::Extent;
+use crate::format::layout::FIRST_BLKNO;
+use crate::format::wire::message::LoanPurpose;
+use crate::mutant::{Mutant, is_active};
+use crate::store::reserves::{
+    LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor, long_floor, run_floor, run_zone,
+};
+use crate::store::trees::Trees;
+
+/// Clients that state no purpose cannot work with shorter extents for runs.
+const UNSTATED_PIECE_MIN: u64 = 16;
+
+/// A free extent, and the part of it that is lent.
+pub(super) type Placed = Option<(Extent, Extent)>;
+
+/// Up to `wanted` blocks for file data: the best fit if it lies before the zone for runs, else the
+/// first extent of the volume.
+pub(super) fn place_data(
+    wanted: u64,
+    trees: &Trees,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Placed, Stop> {
+    let free = &trees.free;
+    let (floor, zone) = (data_floor(free.volume_blocks()), run_zone(free.volume_blocks()));
+    let mut wanted = wanted.min(free.free_blocks().saturating_sub(floor));
+    if wanted == 0 {
+        return Ok(None);
+    }
+    let mark = pins.mark();
+    let best = free.find(wanted, cache, pins)?;
+    let mut found = match best.filter(|best| best.start().0 + best.len().min(wanted) <= zone.0) {
+        Some(best) => Some(best),
+        None => free.find_at(FIRST_BLKNO, cache, pins)?,
+    };
+    pins.drop_to(mark);
+    if found.is_some_and(|found| found.len() >= LONG_BLOCKS) {
+        let long = free.count_long(LONG_BLOCKS, long_floor(floor) + wanted, cache, pins)?;
+        match long.saturating_sub(long_floor(floor)) {
+            0 => found = free.find_shorter(LONG_BLOCKS, cache, pins)?,
+            spare => wanted = wanted.min(spare),
+        }
+    }
+    Ok(found.map(|whole| (whole, whole.split(wanted).0)))
+}
+
+/// Up to `wanted` blocks for runs.
+pub(super) fn place_run(
+    purpose: LoanPurpose,
+    wanted: u64,
+    trees: &Trees,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Placed, Stop> {
+    let (free, volume_blocks) = (&trees.free, trees.free.volume_blocks());
+    let floor = run_floor(purpose, volume_blocks);
+    let wanted = wanted.min(free.free_blocks().saturating_sub(floor));
+    let piece_min = match purpose {
+        LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
+        _ if is_active(Mutant::FragmentsUnused) => wanted.clamp(1, UNSTATED_PIECE_MIN),
+        LoanPurpose::Prefetch | LoanPurpose::Grow | LoanPurpose::Convert | LoanPurpose::Delete => {
+            RUN_BLOCKS_MIN
+        }
+    };
+    if wanted < piece_min {
+        return Ok(None);
+    }
+    let long = free.count_long(LONG_BLOCKS, floor + wanted, cache, pins)?;
+    let grows = matches!(purpose, LoanPurpose::Prefetch | LoanPurpose::Grow);
+    let long_spare = long.saturating_sub(long_floor(floor));
+    // Growth leaves the long extents between the two floors to compactions while it can.
+    if long_spare < piece_min || (grows && long < floor) {
+        let keeps_reserve = long >= long_floor(run_floor(LoanPurpose::Convert, volume_blocks));
+        let fragment = free.find_shorter(LONG_BLOCKS, cache, pins)?;
+        let fragment = fragment.filter(|found| found.len() >= piece_min);
+        if let Some(whole) = fragment.filter(|_| keeps_reserve || !grows) {
+            return Ok(Some((whole, whole.split(wanted).0)));
+        }
+    }
+    let wanted = wanted.min(long_spare);
+    if wanted < piece_min {
+        return Ok(None);
+    }
+    let found = find_for_run(wanted, trees, cache, pins)?;
+    Ok(found.map(|whole| (whole, part_for_run(whole, wanted, trees))))
+}
