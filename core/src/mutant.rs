@@ -84,6 +84,12 @@ mutants! {
     EntryWithoutBase,
     /// An fdatasync doesn't wait for what a write has changed of a file's size and extents.
     DataSyncedWithoutSize,
+    /// A syncfs completes while its journal entry is still being written.
+    SyncfsBeforeDurable,
+    /// Idle sync is requested, but never starts.
+    IdleNotSynced,
+    /// A client that unmounts without a server does not write its journal.
+    UnmountNotLogged,
     /// A mount answers an fsync although the bulletin has changed.
     BulletinIgnored,
     /// A lock is given back when what was changed under it is only in the journal.

@@ -84,6 +84,10 @@ pub const ALL: &[Story] = &[
     journals::LOGGED_AND_RECALLED,
     journals::FULL_VOLUME,
     journals::POWER_LOST,
+    journals::syncfs::THEN_POWER_LOSS,
+    journals::syncfs::IN_OUTAGE,
+    journals::syncfs::IDLE,
+    journals::syncfs::UNMOUNT_IN_OUTAGE,
 ];
 
 /// Nothing goes wrong.

@@ -224,6 +224,17 @@ impl Mount<'_> {
         self.way.session.client().is_none() || self.way.watcher.is_vacated(since)
     }
 
+    /// Whether the client is unmounting, has no connection to a server, and has nothing to commit
+    /// or to write. Only the farewell is missing, so its owner may stop waiting without losing
+    /// anything. The servers then treat the client as crashed.
+    #[must_use]
+    pub fn lacks_only_farewell(&self) -> bool {
+        self.life == Life::Leaving
+            && !self.way.session.is_up()
+            && self.items.usage().dirty_items == 0
+            && self.is_quiet()
+    }
+
     /// When the farewell is said again.
     pub(super) fn ending_timeout(&self) -> Option<Instant> {
         let Ending { parting, farewell_sent, parted, farewell_at, .. } = self.ending;

@@ -5,7 +5,8 @@
 //!
 //! | what | why |
 //! |---|---|
-//! | an operation waits for one | the dirty budget is used up, or it syncs and the journal can't help |
+//! | an operation waits for one | the dirty budget is used up |
+//! | a sync that the journal cannot serve | fsync, syncfs or idle sync: see [`syncs`](super::syncs) |
 //! | its half of the journal is nearly full | entries go on in the other |
 //! | a feed is read here | it is to show what was synced |
 //! | a lock is wanted back | what is dirty under it must be durable first |

@@ -5,6 +5,7 @@
 //! make these.
 
 mod stage;
+pub mod syncfs;
 
 use super::calls::{File, begin, call, change, create_named, fsync, outcome, write};
 use super::{Story, run};

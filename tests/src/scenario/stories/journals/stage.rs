@@ -56,6 +56,11 @@ pub(super) fn writer(world: &World) -> &Mount<'static> {
 impl Stage {
     /// All are up. These faults strike wherever they can.
     pub(super) fn new(faults: &[Fault]) -> Result<Stage, Violation> {
+        Stage::with_limits(faults, MountLimits::small())
+    }
+
+    /// The same, with these limits for both mounts.
+    pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Stage, Violation> {
         let ((image, volume), root, survives) =
             (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
         let promise = Promise { survives, hosts_impaired_max: 3, ..Promise::nothing() };
@@ -65,7 +70,7 @@ impl Stage {
             world.add_host("server", Serving::new(me, volume));
         }
         for _ in [WRITER, OTHER] {
-            world.add_host("mount", Mounting::new(volume, MountLimits::small()));
+            world.add_host("mount", Mounting::new(volume, limits));
         }
         let mut stage = Stage { world, volume, synced: BTreeMap::new() };
         stage.boot()?;
@@ -102,6 +107,13 @@ impl Stage {
     /// The writer reaches no server for so long.
     pub(super) fn cut_off(&mut self, how_long: Duration) {
         cut_off(&mut self.world, WRITER, SERVERS, how_long);
+    }
+
+    /// Shuts down all servers.
+    pub(super) fn stop_servers(&mut self) {
+        for host in (0..SERVERS).map(HostId) {
+            self.world.with(host, |server: &mut Server<'_>, _| server.stop());
+        }
     }
 
     /// The writer's journal.
