@@ -99,9 +99,9 @@ pub use buffer::Buffer;
 pub use caller::{has_fatal_signal, is_dying, is_truncating};
 pub use credentials::verdict;
 pub use decode::Caching;
-pub use device::{Delivery, Mount, Replies};
+pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler};
 pub use hearing::{have_heard, have_run};
-pub use mounting::{Options, clear_away, mount_point};
+pub use mounting::{Fuseblk, Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 
 /// Who executes requests.

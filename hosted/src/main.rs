@@ -5,10 +5,9 @@
 //! * Every error is one line on stderr that names what to do, and a status that isn't 0.
 //! * Called as `mkfs.outrider`, `fsck.outrider`, `mount.outrider` or `umount.outrider` it is the
 //!   command of that name, so that `mkfs -t`, `fsck -t`, `mount -t` and fstab work. As the mount
-//!   helper it ends as mount(8) does. umount(8) knows
-//!   only what the table of mounts says, and looks for `umount.fuse.outrider`.
-//!
-//! What this file deliberately doesn't know: what the commands do.
+//!   helper it has the exit codes and the default flags of mount(8). For a mounted volume, mount(8)
+//!   and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
+//!   `fuseblk.outrider`.
 
 mod commands;
 
@@ -25,7 +24,7 @@ fn main() -> ExitCode {
     tell_as_told();
     let words: Vec<OsString> = std::env::args_os().collect();
     let status = match called(&words) {
-        Some("mount.outrider" | "mount.fuse.outrider") => to_mount(run(words)),
+        Some(name) if is_helper(name, "mount") => to_mount(run(words)),
         Some(_) | None => run(words),
     };
     ExitCode::from(status)
@@ -63,17 +62,24 @@ fn called(words: &[OsString]) -> Option<&str> {
     Path::new(words.first()?).file_name()?.to_str()
 }
 
+/// Whether `name` is a helper name of `program`, which is `mount` or `umount`.
+fn is_helper(name: &str, program: &str) -> bool {
+    matches!(name.strip_prefix(program), Some(".outrider" | ".fuse.outrider" | ".fuseblk.outrider"))
+}
+
 /// The command line with the command that the program's own name stands for.
 fn spelled_out(mut words: Vec<OsString>) -> Vec<OsString> {
     let command = match called(&words) {
         Some("mkfs.outrider") => "mkfs",
         Some("fsck.outrider") => "check",
-        Some("mount.outrider" | "mount.fuse.outrider") => {
+        Some(name) if is_helper(name, "mount") => {
             words = helper_words(words, &[("-f", "--fake"), ("-s", "--sloppy")]);
             forget_default(&mut words);
+            // mount(8) passes only the opposites of these, even if its user has named them.
+            words.splice(1..1, ["-o".into(), "dev,suid,exec".into()]);
             "mount"
         }
-        Some("umount.outrider" | "umount.fuse.outrider") => {
+        Some(name) if is_helper(name, "umount") => {
             words = helper_words(words, &[("-l", "-l"), ("-f", "-f")]);
             "umount"
         }
@@ -90,7 +96,7 @@ fn helper_words(words: Vec<OsString>, known: &[(&str, &str)]) -> Vec<OsString> {
     let mut words = words.into_iter();
     while let Some(word) = words.next() {
         match word.to_str() {
-            Some("-N" | "-t") => drop(words.next()),
+            Some("-t") => drop(words.next()),
             Some("-f" | "-l" | "-n" | "-r" | "-s" | "-v") => {
                 let known = known.iter().find(|(theirs, _)| *theirs == word);
                 translated.extend(known.map(|(_, ours)| OsString::from(ours)));

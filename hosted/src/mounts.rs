@@ -1,9 +1,14 @@
-//! The tables of mounts of this process, and of others.
+//! Mount tables: this process's and those of other mount namespaces.
+
+pub mod marker;
 
 use rustix::io::Errno;
+use rustix::process::Pid;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -17,10 +22,16 @@ const LINKS_MAX: u32 = 40;
 /// A line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounted {
+    /// The mount's id. The kernel reuses it after an unmount.
+    pub id: u32,
     /// `major:minor` of what is mounted.
     pub device: String,
     /// Where it is mounted.
     pub path: PathBuf,
+    /// The flags of this mount point, such as `rw,nodev`.
+    pub flags: String,
+    /// For FUSE, the user that mounted it.
+    pub owner: Option<u32>,
     /// The file system's type, with its subtype.
     pub kind: String,
     /// What is mounted: for Outrider its device.
@@ -33,7 +44,7 @@ impl Mounted {
     /// Whether it is one of a volume.
     #[must_use]
     pub fn is_outrider(&self) -> bool {
-        self.kind == "fuse.outrider"
+        matches!(self.kind.as_str(), "fuse.outrider" | "fuseblk.outrider")
     }
 }
 
@@ -44,6 +55,38 @@ impl Mounted {
 /// If the table can't be read.
 pub fn mounts() -> io::Result<Vec<Mounted>> {
     table(Path::new("/proc/self"))
+}
+
+/// All mounts that another process sees.
+///
+/// # Errors
+///
+/// If the process has exited.
+pub fn mounts_of(process: Pid) -> io::Result<Vec<Mounted>> {
+    table(Path::new(&format!("/proc/{}", process.as_raw_pid())))
+}
+
+/// Moves this process, which must have only one thread, into a mount namespace: that of a pid, or
+/// the one that a file such as `/proc/PID/ns/mnt` names. If one of `paths` is relative, the working
+/// directory must exist there too.
+///
+/// # Errors
+///
+/// If `namespace` is none, the process may not enter it, or its `/proc` does not show the process.
+pub fn enter_namespace(namespace: &Path, paths: &[&Path]) -> io::Result<()> {
+    let is_relative = paths.iter().any(|path| path.is_relative());
+    let directory = is_relative.then(std::env::current_dir).transpose()?;
+    let file = match namespace.to_str().and_then(|pid| pid.parse::<u32>().ok()) {
+        Some(pid) => fs::File::open(format!("/proc/{pid}/ns/mnt"))?,
+        None => fs::File::open(namespace)?,
+    };
+    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    if !Path::new("/proc/self/mountinfo").exists() {
+        let what =
+            "its /proc does not show this process; run the command with nsenter --mount --pid";
+        return Err(io::Error::other(what));
+    }
+    directory.map_or(Ok(()), std::env::set_current_dir)
 }
 
 /// All mounts that the process sees of which this is the directory in `/proc`.
@@ -143,16 +186,18 @@ pub fn resolve(table: &[Mounted], path: &Path) -> io::Result<PathBuf> {
 /// See proc_pid_mountinfo(5).
 fn parse(line: &[u8]) -> Option<Mounted> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let device = String::from_utf8_lossy(fields.nth(2)?).into_owned();
+    let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
     let path = PathBuf::from(unescape(fields.nth(1)?));
+    let flags = String::from_utf8_lossy(fields.next()?).into_owned();
     // Any number of optional fields end with a dash.
     fields.find(|field| *field == b"-")?;
     let kind = String::from_utf8_lossy(fields.next()?).into_owned();
     let source = unescape(fields.next()?);
-    let options = fields.next().unwrap_or_default();
-    let checked =
-        options.split(|byte| *byte == b',').any(|option| option == b"default_permissions");
-    Some(Mounted { device, path, kind, source, checked })
+    let options = String::from_utf8_lossy(fields.next().unwrap_or_default());
+    let checked = options.split(',').any(|option| option == "default_permissions");
+    let owner = options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok());
+    Some(Mounted { id, device, path, flags, owner, kind, source, checked })
 }
 
 /// Blanks, tabs, newlines and backslashes stand as a backslash and three octal digits.
@@ -190,6 +235,10 @@ mod tests {
         assert!(!mount.checked);
         let line = b"36 35 0:52 / /mnt rw shared:1 - fuse.outrider /dev/x rw,default_permissions";
         assert!(parse(line).unwrap().checked);
+        let line = b"37 35 7:2 /sub /mnt ro,nodev - fuseblk.outrider /dev/x rw,user_id=5";
+        let mount = parse(line).unwrap();
+        assert!(mount.is_outrider());
+        assert_eq!((mount.id, mount.flags.as_str(), mount.owner), (37, "ro,nodev", Some(5)));
         assert_eq!(parse(b""), None);
     }
 
@@ -198,6 +247,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().canonicalize().unwrap();
         let mount = |path: &str, kind: &str| Mounted {
+            id: 1,
+            flags: "rw".to_owned(),
+            owner: Some(0),
             device: "0:9".to_owned(),
             path: dir.join(path),
             kind: kind.to_owned(),

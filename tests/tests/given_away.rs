@@ -91,7 +91,7 @@ fn given_to(command: &str, what: &str) {
     server.signal(Signal::STOP);
     mount.process.signal(Signal::STOP);
     // Some look at every mount of their host, and would wait for this one.
-    let elsewhere = format!("umount -acil -t fuse.outrider; {command}");
+    let elsewhere = format!("umount -acil -t fuse.outrider,fuseblk.outrider; {command}");
     let mut host = Command::new("timeout");
     host.args(["-sKILL", "100", "unshare", "--mount", "sh", "-c", &elsewhere, device.name()]);
     let taken = host.output().unwrap();

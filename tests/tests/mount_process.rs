@@ -3,6 +3,7 @@
 //! Needs user 0 and /dev/fuse, and says so where they are lacking.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::namespace::Namespace;
 use crate::process::{Process, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
@@ -19,7 +20,7 @@ const APART: Duration = Duration::from_millis(1100);
 /// A mount with a change that only it knows of, because there is no server any more.
 fn mount_alone(volume: &Volume) -> (Mount, PathBuf) {
     let mut server = volume.serve();
-    let (mount, at) = volume.mount_with("at", "nojournal");
+    let (mount, at) = volume.mount_with("at", "nojournal,sync_timeout=1");
     fs::write(at.join("file"), "old").unwrap();
     server.kill();
     fs::write(at.join("file"), "new").unwrap();
@@ -48,8 +49,8 @@ fn assert_lost(umount: &mut Process, says: &str) {
 fn one_request_to_end_loses_nothing_that_still_leaves() {
     let Some(volume) = Volume::make("64M") else { return };
     let (mut mount, at) = mount_alone(&volume);
-    // umount(8) asks for the volume's numbers first, which needs no server.
-    assert!(Command::new("umount").arg(&at).status().unwrap().success());
+    // umount(8) calls statfs first, which needs no server. umount(2) returns at the sync timeout.
+    assert!(Command::new("umount").arg("-i").arg(&at).status().unwrap().success());
     // As when a session ends.
     mount.process.signal(Signal::TERM);
     thread::sleep(Duration::from_millis(100));
@@ -128,21 +129,12 @@ fn who_unmounts_is_told_who_else_has_the_mount() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("at");
-    // A new namespace has all mounts: it gives back those of other tests, in one go and without a
-    // look at them, as some have no server that would answer it.
-    const STAYS: &str = "open M, '</proc/mounts'; my @others = grep { $_ ne $ARGV[0] } \
-        map { @f = split; $f[2] eq 'fuse.outrider' ? $f[1] : () } <M>; \
-        system qw(umount --lazy --no-canonicalize), @others if @others; \
-        print STDERR qq(there\\n); sleep";
-    let mut unshare = Command::new("unshare");
-    unshare.args(["--mount", "--propagation", "private", "perl", "-e", STAYS]);
-    let mut other = Process::start(unshare.arg(&at));
-    other.hear("there");
+    let mut other = Namespace::new(&volume);
     let mut asked = umount(&at);
     let told = asked.hear("still mounted in the mount namespaces of other processes");
-    assert!(told.contains(&format!("{} (perl)", other.id())), "{told}");
+    assert!(told.contains(&format!("{} (perl)", other.holder.id())), "{told}");
     assert_eq!(asked.end().code(), Some(1));
-    other.kill();
+    other.holder.kill();
     assert!(mount.process.end().success());
     server.stop();
 }

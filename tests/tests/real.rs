@@ -5,6 +5,8 @@
 mod beside;
 #[path = "common/loop_device.rs"]
 mod loop_device;
+#[path = "common/namespace.rs"]
+mod namespace;
 #[path = "common/process.rs"]
 mod process;
 #[path = "common/volume.rs"]
@@ -31,6 +33,7 @@ mod json;
 mod metrics;
 mod mistakes;
 mod mount_front_end;
+mod mount_helpers;
 mod mount_process;
 mod named_volume;
 mod no_server;
@@ -46,6 +49,7 @@ mod remount;
 mod shared_directory;
 mod shutdown;
 mod snapshots;
+mod syncfs;
 mod taken_device;
 mod tune;
 mod unnamed;

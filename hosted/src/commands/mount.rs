@@ -12,9 +12,9 @@
 //!   line.
 //! * With a quorum slot, a server runs beside it from before its first welcome until it has left
 //!   the volume: the mount is a client like any other, of whoever leads.
-//! * However it was unmounted, the process ends only when the mount has left the volume, or it is
-//!   asked to end while it leaves, and was asked before. One that the servers have given up, or
-//!   refuse, waits only a moment for the answer to its farewell.
+//! * After an unmount, the process exits only when the client has left the volume, or on a second
+//!   signal. A client that has nothing to lose waits only [`PARTING`] for its farewell to be
+//!   answered: it was evicted or refused, or it has no server and nothing to commit.
 //! * Nothing stays mounted of which whoever started it was not told.
 //! * What is mounted as a snapshot needs no server, no witness and no network, and has none.
 //! * What was lost it says in its last word, which `outrider umount` hears.
@@ -22,6 +22,8 @@
 //! What this module deliberately doesn't know: what the mount does.
 
 mod frozen;
+mod superblock;
+mod syncfs;
 mod voter;
 
 use super::Failure;
@@ -48,11 +50,13 @@ use outrider_hal::{Clock, Entropy, Instant};
 use outrider_hosted::behind::Behind;
 use outrider_hosted::clock::{BootClock, SystemEntropy};
 use outrider_hosted::disk::{Access, FileDevice};
-use outrider_hosted::fuse::{self, Mount};
+use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::host::{clock_ms, machine};
 use outrider_hosted::last_word::LastWord;
 use outrider_hosted::memory::{keep_resident, region, serve_reclaim, share_heap};
 use outrider_hosted::mount::{DataDevice, FrontEnd, Leave, MountOptions, NoServer, Piece};
+use outrider_hosted::mounts::enter_namespace;
+use outrider_hosted::mounts::marker::Marker;
 use outrider_hosted::net::TcpNetwork;
 use outrider_hosted::node::{Handle, HostedPump, Next, Owner, Runner};
 use outrider_hosted::pause::watch_or_tell;
@@ -68,15 +72,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+use superblock::Handler;
+use syncfs::SyncQueue;
 use voter::{Settings, Stand, Voter};
 
 /// How long the first welcome is waited for, unless an option says so.
 const WELCOME: Duration = Duration::from_secs(60);
 /// How often servers are told what people call the mount: its host's clock may have been set.
 const INTRODUCED: Duration = Duration::from_secs(60);
-/// How long a mount that has failed may take to tell the servers that it is gone.
+/// How long a client that has nothing to lose waits for a server to answer its farewell.
 const PARTING: Duration = Duration::from_secs(10);
 /// How often one without a lease whose transfers don't end shows that it lives.
 const BEAT: Duration = Duration::from_secs(5);
@@ -91,7 +98,11 @@ const VALID_PART: u32 = 3;
 /// that process end it.
 ///
 /// Options: ro, nosuid, noexec, allow_other (the default) or noallow_other;
-/// nodev (the default) or dev, with which every user can open every device file of the volume;
+/// dev or nodev (the default is nodev, but dev through mount(8), as for other file systems);
+/// nofuseblk, to use no loop device, or fuseblk, to fail without one, see below;
+/// sync_timeout=SECONDS, how long sync, syncfs and umount(2) wait for the mount (default 30);
+/// context=, fscontext=, defcontext= and rootcontext= for SELinux; acl and user_xattr, which change
+/// nothing;
 /// noserver=wait or noserver=eio:SECONDS, what requests do while no server can be reached;
 /// quorum_slot_nr=NR, to run the metadata server of this slot beside the mount, see below;
 /// fence=PROGRAM, with a slot, which is --fence of outrider server;
@@ -109,6 +120,10 @@ const VALID_PART: u32 = 3;
 /// locallocks, with which locks (flock, fcntl) hold among the processes of this host only;
 /// nojournal, with which each fsync waits for the server;
 /// nowitness, see below.
+///
+/// A writable mount by root has the type fuseblk.outrider, on an empty loop device of its own. Then
+/// umount(2) waits until all changes are durable, and so do sync and syncfs on kernels that forward
+/// them. The mount logs a warning if the kernel does not. Other mounts have the type fuse.outrider.
 ///
 /// Beside the process runs a second one, its witness, which kills it if it is stopped (by SIGSTOP,
 /// or a debugger) for so long that others may have its locks. What a process that stays has to tell
@@ -130,6 +145,9 @@ pub(crate) struct Options {
     /// Stay in the foreground, as a service does; and take the place of a mount that has died.
     #[arg(short)]
     foreground: bool,
+    /// Mount in this mount namespace: a pid, or a file such as /proc/PID/ns/mnt.
+    #[arg(short = 'N', long, value_name = "NS")]
+    namespace: Option<PathBuf>,
     #[command(flatten)]
     telling: Telling,
     /// For mount(8): look whether it could be done.
@@ -158,14 +176,23 @@ type Front = FrontEnd<Handle<Node<'static>>>;
 
 /// Mounts; the status.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
-    let parsed = MountOptions::parse(&options.options.join(","), options.sloppy);
+    let list = options.options.join(",");
+    let parsed = MountOptions::parse(&list, options.sloppy);
     let parsed = parsed.map_err(|error| Failure::new(error.to_string()))?;
     options.telling.apply();
     if let Some(least) = parsed.tells_from {
         tell_from(least);
     }
+    if let Some(namespace) = &options.namespace {
+        // The daemon starts here, where this program's file can be found, and enters by itself.
+        if !(options.foreground || options.background || options.fake || parsed.remount) {
+            return start(options).map_err(cannot_start);
+        }
+        let entered = enter_namespace(namespace, &[&options.device, &options.dir]);
+        entered.map_err(|error| system(namespace, "enter the mount namespace", &error))?;
+    }
     if parsed.remount {
-        return if options.fake { Ok(0) } else { remount(&options.dir, &parsed).map(|()| 0) };
+        return if options.fake { Ok(0) } else { remount(&options.dir, &list).map(|()| 0) };
     }
     let open = if parsed.snapshot { Image::volume } else { Image::volume_to_use };
     let volume = open(&Image::open(&options.device)?)?;
@@ -192,7 +219,11 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.foreground || options.background {
         return serve(options, &parsed, &volume).map(|()| 0);
     }
-    start(options).map_err(|error| Failure::new(format!("cannot start a process: {error}")))
+    start(options).map_err(cannot_start)
+}
+
+fn cannot_start(error: io::Error) -> Failure {
+    Failure::new(format!("cannot start a process: {error}"))
 }
 
 /// Starts the process that stays, and waits until it tells that the mount can be used; the status.
@@ -205,6 +236,9 @@ fn start(options: &Options) -> io::Result<u8> {
     }
     if options.sloppy {
         command.arg("--sloppy");
+    }
+    if let Some(namespace) = &options.namespace {
+        command.arg("--namespace").arg(namespace);
     }
     command.arg("--").arg(&options.device).arg(&options.dir);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
@@ -253,6 +287,8 @@ struct Known {
     parted: bool,
     /// The last server that welcomed it sees to locks of files.
     has_file_locks: bool,
+    /// It is unmounting without a server, and has nothing to commit.
+    lacks_only_farewell: bool,
 }
 
 impl Known {
@@ -262,6 +298,7 @@ impl Known {
         turned_away: None,
         parted: false,
         has_file_locks: false,
+        lacks_only_farewell: false,
     };
 
     fn of(node: &Node<'static>) -> Known {
@@ -271,6 +308,7 @@ impl Known {
             turned_away: node.turned_away(),
             parted: node.has_parted(),
             has_file_locks: node.has_file_locks(),
+            lacks_only_farewell: node.lacks_only_farewell(),
         }
     }
 }
@@ -304,6 +342,7 @@ struct Watch {
     /// Since when there is none.
     alone: Option<Instant>,
     failing: bool,
+    syncs: SyncQueue,
 }
 
 impl Owner<Node<'static>> for Watch {
@@ -328,15 +367,23 @@ impl Owner<Node<'static>> for Watch {
         drop(known);
         self.look(now, node);
         let given_up = self.life.given_up.load(Ordering::SeqCst);
-        match self.report {
-            _ if state == MountState::Left || given_up => Next::End,
-            Report::Suspended(since) => Next::SleepUntil(since.plus(BEAT)),
-            Report::Quiet | Report::Acting(_) => Next::Sleep,
+        if state == MountState::Left || given_up {
+            return Next::End;
+        }
+        let beat = match self.report {
+            Report::Suspended(since) => Some(since.plus(BEAT)),
+            Report::Quiet | Report::Acting(_) => None,
+        };
+        match [beat, self.syncs.collect(now, node, self.alone)].into_iter().flatten().min() {
+            Some(at) if at <= now => Next::Again,
+            Some(at) => Next::SleepUntil(at),
+            None => Next::Sleep,
         }
     }
 
     fn deliver(&mut self) {
         self.tell_witness();
+        self.syncs.deliver();
         let Some(front) = self.front.get() else { return };
         front.allow_transfers(self.leave);
         front.recall(self.recalls.drain(..));
@@ -462,6 +509,13 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         Some(slot) => Some(vote(options, parsed, slot, &life.over, &mut signals)?),
         None => None,
     };
+    let patience = match parsed.no_server {
+        Some(NoServer::Fail(patience)) if !parsed.snapshot => Some(patience),
+        Some(_) | None => None,
+    };
+    let (sync_sender, syncs) = channel();
+    let handler = Handler::new(sync_sender, bell.clone(), life.over.clone(), parsed.sync_timeout);
+    let handler = Arc::new(handler);
     let watch = Watch {
         life: Arc::clone(&life),
         witness,
@@ -474,10 +528,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         front: Arc::clone(&front),
         answers: VecDeque::new(),
         recalls: Vec::new(),
-        patience: match parsed.no_server {
-            Some(NoServer::Fail(patience)) if !parsed.snapshot => Some(patience),
-            Some(_) | None => None,
-        },
+        patience,
+        syncs: SyncQueue::new(syncs, parsed.sync_timeout),
         alone: None,
         failing: false,
     };
@@ -497,10 +549,14 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
     // Looked up while nothing is mounted there that could have to be waited for.
     let at = options.dir.canonicalize().unwrap_or_else(|_| options.dir.clone());
     let mounted = join(path, volume, parsed, &life, &mut signals)
-        .and_then(|()| attach(options, parsed, volume, &front_end))
+        .and_then(|()| attach(options, parsed, volume, &front_end, &handler))
         .and_then(|mount| {
             let _ = life.connection.set(mount.connection());
             handle.wake();
+            if !parsed.read_only && !mount.receives_syncfs() {
+                handle.with(|node, _| node.sync_when_idle());
+                warn(&without_syncfs(&at, &mount));
+            }
             if !parsed.snapshot {
                 watch_or_tell().map_err(failed)?;
             }
@@ -509,6 +565,7 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
             let kernel = Kernel { introduce, forgotten };
             attend(options, mount, &life, &mut signals, &mut word, &kernel).map_err(failed)
         });
+    *handler.marker() = None;
     handle.with(|node, now| node.leave(now));
     let left = leave(path, &life, &mut signals);
     // Who can't be told learns that the process has ended.
@@ -523,6 +580,19 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         part(&voter, &life.over, &mut signals);
     }
     mounted.and(left)
+}
+
+/// The warning for a mount that sync(2) and syncfs(2) do not reach.
+fn without_syncfs(at: &Path, mount: &Mount) -> String {
+    let why = match mount.fallback_reason() {
+        Some(reason) => format!("a fuseblk mount failed: {reason}"),
+        None => "the kernel does not forward them".to_owned(),
+    };
+    format!(
+        "sync, sync -f and syncfs do not wait for {0} ({why}); fsync does, and so does `sync {0}`, \
+         which makes all changes of the mount durable",
+        at.display()
+    )
 }
 
 /// Starts the server beside the mount, and waits until it takes part.
@@ -703,7 +773,11 @@ fn attach(
     parsed: &MountOptions,
     volume: &Super,
     front_end: &Arc<Front>,
+    handler: &Arc<Handler>,
 ) -> Result<Mount, Failure> {
+    if parsed.acl && !volume.has_acls() {
+        warn("-o acl has no effect: this volume was made without access control lists");
+    }
     let fuse_options = fuse::Options {
         source: source(options),
         read_only: parsed.read_only,
@@ -711,6 +785,12 @@ fn attach(
         nodev: parsed.nodev,
         nosuid: parsed.nosuid,
         noexec: parsed.noexec,
+        fuseblk: match parsed.fuseblk {
+            Some(true) => Fuseblk::Required,
+            None if !parsed.read_only => Fuseblk::Preferred,
+            Some(false) | None => Fuseblk::Never,
+        },
+        contexts: parsed.contexts.clone(),
         // What nobody changes has no server, who could see to that.
         file_locks: parsed.cluster_locks && !parsed.snapshot,
         acls: volume.has_acls(),
@@ -723,10 +803,15 @@ fn attach(
         },
     };
     let mount = Mount::new(&options.dir, &fuse_options, |replies| {
+        replies.handle_superblock_with(Arc::<Handler>::clone(handler));
         front_end.attach(replies);
         Arc::clone(front_end)
     });
-    mount.map_err(|error| system(&options.dir, "mount at", &error))
+    let marked = mount.and_then(|mount| {
+        *handler.marker() = Some(Marker::new(mount.device_number())?);
+        Ok(mount)
+    });
+    marked.map_err(|error| system(&options.dir, "mount at", &error))
 }
 
 /// What follows from a server of an older program.
@@ -763,6 +848,7 @@ fn attend(
     }
     let mount = Arc::new(mount);
     let ended = Arc::new(AtomicBool::new(false));
+    // After DESTROY this thread keeps the connection open until the process exits.
     let waiter = {
         let (mount, life, ended) = (Arc::clone(&mount), Arc::clone(life), Arc::clone(&ended));
         std::thread::Builder::new().name("unmounted".to_owned()).spawn(move || {
@@ -782,7 +868,7 @@ fn attend(
     let mut asked = heard.is_err().then_some(Request::First);
     let (mut told, mut has_file_locks) = (MountState::Mounted, true);
     let mut introduce_at = BootClock.now();
-    while !ended.load(Ordering::SeqCst) {
+    while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if introduce_at <= BootClock.now() {
             (kernel.introduce)();
             introduce_at = BootClock.now().plus(INTRODUCED);
@@ -818,8 +904,10 @@ fn attend(
         }
         asked = signals.wait(&life.over, Some(introduce_at))?;
     }
-    // It has nothing left to wait for.
-    let _ = waiter.join();
+    if !mount.is_destroyed() {
+        // It has nothing left to wait for.
+        let _ = waiter.join();
+    }
     if !mount.was_aborted() {
         (kernel.forgotten)();
     }
@@ -880,6 +968,17 @@ fn leave(path: &Path, life: &Life, signals: &mut Signals) -> Result<(), Failure>
                 if known.parted || patient_until <= now {
                     let what = format!("{}: {}", path.display(), describe(known));
                     return Err(Failure::new(what));
+                }
+                Some(patient_until)
+            }
+            MountState::Leaving if known.lacks_only_farewell => {
+                if patient_until <= now {
+                    warn(&format!(
+                        "{}: no server can be reached; all changes are durable, so this client \
+                         exits, and the servers will treat it as crashed",
+                        path.display()
+                    ));
+                    return Ok(());
                 }
                 Some(patient_until)
             }

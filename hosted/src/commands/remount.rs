@@ -21,14 +21,19 @@ fn takes_changes(at: &Path) -> bool {
     getxattr(at, telling_xattr(at, READ_ONLY_XATTR), &mut told).is_err() || told == *b"0"
 }
 
-/// Changes what the kernel lets programs do with a mount of ours.
-pub(super) fn remount(at: &Path, options: &MountOptions) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| system(at, "mount anew at", &error);
+/// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
+/// list names them.
+pub(super) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
+    let failed = |error: std::io::Error| system(at, "remount", &error);
     let path = at.canonicalize().map_err(failed)?;
     let there = mounts().map_err(failed)?.into_iter().rfind(|mount| mount.path == path);
-    if !there.is_some_and(|mount| mount.is_outrider()) {
+    let Some(there) = there.filter(|mount| mount.is_outrider()) else {
         return Err(Failure::new(format!("no volume is mounted at {}", at.display())));
-    }
+    };
+    let kept = there.flags.split(',').filter(|flag| ["nodev", "nosuid", "noexec"].contains(flag));
+    let list = ["dev"].into_iter().chain(kept).chain([list]).collect::<Vec<_>>().join(",");
+    let options = MountOptions::parse(&list, true);
+    let options = options.map_err(|error| Failure::new(error.to_string()))?;
     let mut flags = MountFlags::empty();
     flags.set(MountFlags::RDONLY, options.read_only);
     flags.set(MountFlags::NODEV, options.nodev);

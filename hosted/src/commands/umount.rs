@@ -1,7 +1,11 @@
-//! `outrider umount`: unmounts, waits until the mount has left the volume, and tells what was lost.
+//! `outrider umount`: unmounts, waits until the client has left the volume, and reports any loss.
 //!
-//! What this module deliberately doesn't know: what leaving takes. The mount's process does that,
-//! whoever unmounts.
+//! # Invariants
+//!
+//! * The command waits only for the daemon of this mount, whichever pid namespace that is in.
+//! * It does not wait while the file system stays mounted elsewhere in this mount namespace or in
+//!   the daemon's: the volume is still in use, as after unmounting a bind mount.
+//! * If the daemon cannot be seen from here, the changes are made durable before the unmount.
 
 use super::Failure;
 use super::device::system;
@@ -9,64 +13,112 @@ use super::mount::LEFT;
 use clap::Args;
 use outrider_hosted::last_word::LastWord;
 use outrider_hosted::mount::PID_XATTR;
-use outrider_hosted::mounts::{Stranger, mounts, strangers, telling_xattr};
+use outrider_hosted::mounts::marker::{FoundMarker, has_marker};
+use outrider_hosted::mounts::{Mounted, Stranger, enter_namespace};
+use outrider_hosted::mounts::{mounts, mounts_of, resolve, strangers, telling_xattr};
+use outrider_hosted::sys::procfs::is_own_namespace;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// How often it is looked who else has a mount that doesn't end.
-const LOOK: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-/// In how many looks, one after another, they are found before they are named. A service or a
-/// container that starts has a copy of all mounts at first, and gives them back at once.
-const LOOKS: u32 = 5;
-/// How many of them are named.
+/// Poll interval for other users of a mount whose daemon does not exit.
+const POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+/// Consecutive polls that must find other users before they are reported. A service or container
+/// that is starting has a copy of every mount for a moment.
+const POLLS: u32 = 5;
+/// How many of those users are named.
 const NAMED_MAX: usize = 4;
 
-/// Unmount, and wait until the mount has left the volume: all is written, and nothing is lent to it
-/// any more.
+/// Unmount, and wait until all changes are durable and the client has left the volume.
 ///
-/// Ends with 1 if that has not come about, and says what was lost, or who else has the mount:
-/// services and containers can have mount namespaces of their own, which unmounting here leaves as
-/// they are.
+/// Returns at once if the file system stays mounted elsewhere: after unmounting a bind mount, or a
+/// copy of the mount in a private mount namespace.
 ///
-/// fusermount3 -u unmounts, too, and returns while the mount still leaves. So does umount(8) unless
-/// it finds this program as /sbin/umount.fuse.outrider.
+/// Exits with 1 if changes were lost, or if the last mount is gone but other mount namespaces still
+/// have a copy, as services and containers may. The message names them.
+///
+/// umount(8) runs this command if it is installed as /sbin/umount.fuseblk.outrider and
+/// /sbin/umount.fuse.outrider. Without that, umount(8) and fusermount3 -u report no loss; they wait
+/// up to sync_timeout for a fuseblk.outrider mount, and not at all for a fuse.outrider mount.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Detach it now, also when it is in use; it leaves when nobody uses it any more, which is not
-    /// waited for.
+    /// Detach the mount now, even if it is in use, and do not wait. The client leaves the volume
+    /// when the last user is done.
     #[arg(short = 'l')]
     lazy: bool,
-    /// End everything that is under way in it with an error, and unmount it whoever uses it.
+    /// Fail all requests in flight, and unmount even if the mount is in use.
     #[arg(short = 'f')]
     force: bool,
-    /// Where it is mounted.
+    /// Unmount in this mount namespace: a pid, or a file such as /proc/PID/ns/mnt.
+    #[arg(short = 'N', long, value_name = "NS")]
+    namespace: Option<PathBuf>,
+    /// The mount point.
     dir: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let dir = std::fs::canonicalize(&options.dir);
-    let dir = dir.map_err(|error| system(&options.dir, "unmount", &error))?;
-    let process = Process::of(&dir)?;
-    let table = mounts().map_err(|error| system(&dir, "unmount", &error))?;
-    // By force it ends, whoever else has it.
-    let mount = table.into_iter().rfind(|mount| mount.path == dir && !options.force);
-    let device = mount.map(|mount| mount.device).unwrap_or_default();
-    detach(&dir, options)?;
-    match process {
-        Some(process) => process.see_off(&dir, &device, options.lazy),
-        // Who detaches it lazily wants to be rid of it.
-        None if options.lazy => Ok(()),
-        None => Err(lost(&dir)),
+    if let Some(namespace) = &options.namespace {
+        let entered = enter_namespace(namespace, &[&options.dir]);
+        entered.map_err(|error| system(namespace, "enter the mount namespace", &error))?;
+    }
+    let failed = |error| system(&options.dir, "unmount", &error);
+    let table = mounts().map_err(failed)?;
+    let mount = find_mount(&table, &options.dir)?;
+    let dir = &mount.path;
+    let daemon = Daemon::find(mount)?;
+    let waits = !options.lazy && !options.force;
+    let (daemon_table, synced) = match &daemon {
+        Daemon::Running(process) => (mounts_of(process.pid).unwrap_or_default(), Ok(())),
+        Daemon::Hidden if waits => (Vec::new(), sync(dir)),
+        Daemon::Hidden | Daemon::Dead => (Vec::new(), Ok(())),
+    };
+    detach(dir, options)?;
+    // A forced unmount aborts the connection, which ends all other mounts of it too.
+    let remains = |before: &[Mounted], after: io::Result<Vec<Mounted>>| {
+        let after = after.unwrap_or_default();
+        !options.force && before.iter().any(|it| it.device == mount.device && after.contains(it))
+    };
+    match daemon {
+        _ if remains(&table, mounts()) => Ok(()),
+        Daemon::Running(process) if remains(&daemon_table, mounts_of(process.pid)) => Ok(()),
+        Daemon::Running(process) => process.see_off(mount, options),
+        Daemon::Hidden => synced.map_err(|error| {
+            let dir = dir.display();
+            Failure::new(format!("{dir} is unmounted, but changes may be lost: {error}"))
+        }),
+        // A lazy unmount is the way to remove a dead mount without an error.
+        Daemon::Dead if options.lazy => Ok(()),
+        Daemon::Dead => Err(lost(dir)),
     }
 }
 
-/// The process ended without a word.
+/// The topmost mount at a path. It must be one of a volume.
+fn find_mount<'t>(table: &'t [Mounted], path: &Path) -> Result<&'t Mounted, Failure> {
+    let at = |path: PathBuf| table.iter().rfind(|mount| mount.path == path);
+    // The first way sends no request to a volume, but does not follow symlinks inside one.
+    let mount = match resolve(table, path).ok().and_then(at) {
+        Some(mount) => Some(mount),
+        None => at(fs::canonicalize(path).map_err(|error| system(path, "unmount", &error))?),
+    };
+    mount.filter(|mount| mount.is_outrider()).ok_or_else(|| {
+        Failure::new(format!("{} is not where an Outrider volume is mounted", path.display()))
+    })
+}
+
+/// Makes all changes of a mount durable, by an fsync of its mount point.
+fn sync(at: &Path) -> io::Result<()> {
+    // Opening a device node or a FIFO that is bind-mounted there would not reach the daemon.
+    let opens = fs::metadata(at).map(|found| found.is_dir() || found.is_file());
+    if opens? { File::open(at)?.sync_all() } else { Ok(()) }
+}
+
+/// The daemon exited without a report.
 fn lost(dir: &Path) -> Failure {
     Failure::new(format!(
         "{} is unmounted, but its process died before it had left the volume: what was not durable \
@@ -75,17 +127,23 @@ fn lost(dir: &Path) -> Failure {
     ))
 }
 
-/// It is unmounted here, but not in other mount namespaces.
+/// The mount is gone here, but the kernel still has references to it.
 fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
+    let dir = dir.display();
+    if strangers.is_empty() {
+        return Failure::new(format!(
+            "{dir} is unmounted here, but still in use through a lazily unmounted or hidden mount; \
+             the client leaves the volume when that use ends"
+        ));
+    }
     let named = strangers.iter().take(NAMED_MAX).map(|who| format!("{} ({})", who.pid, who.name));
     let mut named = named.collect::<Vec<_>>().join(", ");
     if let Some(more) = strangers.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
         named.push_str(&format!(" and {more} more"));
     }
     Failure::new(format!(
-        "{} is unmounted here, but still mounted in the mount namespaces of other processes: \
-         {named}; it leaves the volume when they end, or unmount it",
-        dir.display()
+        "{dir} is unmounted here, but still mounted in the mount namespaces of other processes: \
+         {named}; it leaves the volume when they end, or unmount it"
     ))
 }
 
@@ -117,77 +175,92 @@ fn in_use(dir: &Path) -> Failure {
     Failure::new(format!("{name} is in use; end what uses it (fuser -m {name} lists it)"))
 }
 
-/// The process of a mount. Held before that is unmounted: its number may mean another one
-/// afterwards.
+/// The daemon of a mount, as this process sees it.
+enum Daemon {
+    Running(Process),
+    /// It is outside this pid namespace, or this user may not inspect it.
+    Hidden,
+    Dead,
+}
+
+impl Daemon {
+    fn find(mount: &Mounted) -> Result<Daemon, Failure> {
+        let marker = FoundMarker::find(mount);
+        let pid = match marker.as_ref().map_or_else(|| ask_pid(&mount.path), |it| Ok(it.pid)) {
+            Ok(pid) => pid,
+            Err(Errno::NOTCONN | Errno::CONNABORTED) => return Ok(Daemon::Dead),
+            Err(_) => return Ok(Daemon::Hidden),
+        };
+        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(pidfd) => Some(pidfd),
+            Err(Errno::SRCH) => None,
+            Err(error) => return Err(system(&mount.path, "wait for the mount of", &error.into())),
+        };
+        Ok(match pidfd.zip(LastWord::of(pid)) {
+            Some((pidfd, word)) => Daemon::Running(Process { pid, pidfd, word, marker }),
+            None if marker.is_some() => Daemon::Dead,
+            None => Daemon::Hidden,
+        })
+    }
+}
+
+/// Asks a daemon whose marker was not found for its pid: earlier versions have no marker. The
+/// answer counts in the daemon's pid namespace, so it may name another process here.
+fn ask_pid(at: &Path) -> Result<Pid, Errno> {
+    let mut text = [0; 16];
+    let len = rustix::fs::getxattr(at, telling_xattr(at, PID_XATTR), &mut text)?;
+    let pid = std::str::from_utf8(&text[..len]).ok().and_then(|text| text.parse().ok());
+    let pid = pid.and_then(Pid::from_raw).filter(|pid| is_own_namespace() && !has_marker(*pid));
+    pid.ok_or(Errno::SRCH)
+}
+
+/// A running daemon. It is opened before the unmount, after which its pid may be reused.
 struct Process {
-    process: OwnedFd,
-    /// None if it can't be heard.
-    word: Option<LastWord>,
+    pid: Pid,
+    pidfd: OwnedFd,
+    word: LastWord,
+    marker: Option<FoundMarker>,
 }
 
 impl Process {
-    /// That of the mount at this path; none if it has died.
-    fn of(dir: &Path) -> Result<Option<Process>, Failure> {
-        let Some(pid) = pid(dir)? else { return Ok(None) };
-        match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) => Ok(Some(Process { process, word: LastWord::of(pid) })),
-            Err(Errno::SRCH) => Ok(None),
-            Err(error) => Err(system(dir, "wait for the mount of", &error.into())),
-        }
-    }
-
-    /// Waits for its end, which doesn't come while others have the mount of this device.
-    fn await_end(&self, dir: &Path, device: &str) -> Result<(), Failure> {
-        let mut found = 0;
+    /// Waits for the daemon's exit. Fails if other references keep the file system mounted.
+    fn await_exit(&self, mount: &Mounted, is_aborted: bool) -> Result<(), Failure> {
+        let mut polls = 0;
         loop {
-            match poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&LOOK)) {
+            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL)) {
+                Ok(0) if is_aborted => {}
                 Ok(0) => {
-                    let strangers = strangers(device);
-                    found = if strangers.is_empty() { 0 } else { found + 1 };
-                    if found == LOOKS {
-                        return Err(still_mounted(dir, &strangers));
+                    let is_mounted = match &self.marker {
+                        Some(marker) => marker.is_present(),
+                        None => !strangers(&mount.device).is_empty(),
+                    };
+                    polls = if is_mounted { polls + 1 } else { 0 };
+                    if polls == POLLS {
+                        return Err(still_mounted(&mount.path, &strangers(&mount.device)));
                     }
                 }
                 Ok(_) => return Ok(()),
                 Err(Errno::INTR) => {}
-                Err(error) => return Err(system(dir, "wait for the mount of", &error.into())),
+                Err(error) => {
+                    return Err(system(&mount.path, "wait for the mount of", &error.into()));
+                }
             }
         }
     }
 
-    /// Waits for its end, unless the mount was detached lazily, and hears what was lost.
-    fn see_off(self, dir: &Path, device: &str, lazy: bool) -> Result<(), Failure> {
-        if !lazy {
-            self.await_end(dir, device)?;
+    /// Waits for the daemon's exit, unless the unmount was lazy, and reports any loss.
+    fn see_off(self, mount: &Mounted, options: &Options) -> Result<(), Failure> {
+        if !options.lazy {
+            self.await_exit(mount, options.force)?;
         }
-        let said = self.word.map(LastWord::hear).transpose();
-        match said.map_err(|error| system(dir, "wait for the mount of", &error))? {
-            Some(Some(word)) if word == LEFT => Ok(()),
-            Some(Some(loss)) => Err(Failure::new(loss)),
-            Some(None) if !lazy => Err(lost(dir)),
-            // It has not ended, or this user may not hear it.
-            Some(None) | None => Ok(()),
+        let report = self.word.hear();
+        match report.map_err(|error| system(&mount.path, "wait for the mount of", &error))? {
+            Some(word) if word == LEFT => Ok(()),
+            Some(loss) => Err(Failure::new(loss)),
+            None if options.lazy => Ok(()),
+            None => Err(lost(&mount.path)),
         }
     }
-}
-
-/// The number of the mount's process; none if that has died.
-fn pid(dir: &Path) -> Result<Option<Pid>, Failure> {
-    let foreign =
-        || Failure::new(format!("{} is not where an Outrider volume is mounted", dir.display()));
-    let mut told = [0; 16];
-    let len = match rustix::fs::getxattr(dir, telling_xattr(dir, PID_XATTR), &mut told) {
-        Ok(len) => len,
-        Err(Errno::NOTCONN) => {
-            let table = mounts().map_err(|error| system(dir, "find the mount of", &error))?;
-            let there = table.into_iter().rfind(|mount| mount.path == dir);
-            let ours = there.is_some_and(|mount| mount.kind == "fuse.outrider");
-            return if ours { Ok(None) } else { Err(foreign()) };
-        }
-        Err(_) => 0,
-    };
-    let told = std::str::from_utf8(&told[..len]).ok().and_then(|told| told.parse().ok());
-    told.and_then(Pid::from_raw).map(Some).ok_or_else(foreign)
 }
 
 fn unmount_by_helper(dir: &Path, lazy: bool) -> Result<(), Failure> {

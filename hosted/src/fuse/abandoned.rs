@@ -13,7 +13,7 @@
 //! What this module deliberately doesn't know: what was asked.
 
 use super::buffer::BUFFER_BYTES;
-use super::mounting::abort_file;
+use super::mounting::{NamespacePin, open_abort_file};
 use super::wire::{InHeader, OutHeader, notify};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{OwnedFd, RawFd};
@@ -42,15 +42,19 @@ pub struct Connection {
 pub struct Spare {
     device: Option<OwnedFd>,
     abort: Option<File>,
+    _pin: Option<NamespacePin>,
 }
 
 impl Spare {
     /// Of this process, while it lives.
     #[must_use]
     pub fn take(process: &OwnedFd, connection: Connection) -> Spare {
+        let _pin = NamespacePin::new().ok();
+        let abort = open_abort_file(connection.number);
         let device = pidfd_getfd(process, connection.fd, PidfdGetfdFlags::empty()).ok();
-        let abort = File::options().write(true).open(abort_file(connection.number)).ok();
-        Spare { device, abort }
+        // If the connection has already ended, its number may be another mount's by now.
+        let abort = abort.filter(|_| !device.as_ref().is_some_and(has_ended));
+        Spare { device, abort, _pin }
     }
 
     /// Refuses all that is asked of a process that has died, or is dying.
@@ -61,6 +65,12 @@ impl Spare {
             let _ = write(abort, b"1");
         }
     }
+}
+
+fn has_ended(connection: &OwnedFd) -> bool {
+    // Errors are reported without being asked for.
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut [PollFd::new(connection, PollFlags::empty())], Some(&at_once)) == Ok(1)
 }
 
 fn refuse_all(connection: &OwnedFd) {

@@ -34,6 +34,8 @@ pub(super) enum Message {
     Lock(Want, FileLock),
     /// Nobody waits any more for the request with this number.
     Interrupt(u64),
+    /// All changes of the mount are to be made durable.
+    Syncfs,
     /// The connection ends.
     Destroy,
     /// It can't be done.
@@ -131,6 +133,7 @@ pub(super) fn decode(header: &InHeader, body: &[u8], landed: usize) -> Message {
         opcode::INTERRUPT => {
             parts.record::<wire::InterruptIn>().map(|args| Message::Interrupt(args.unique))
         }
+        opcode::SYNCFS => Ok(Message::Syncfs),
         opcode::DESTROY => Ok(Message::Destroy),
         opcode::GETLK | opcode::SETLK | opcode::SETLKW => decode_lock(header, &mut parts),
         opcode::READ
@@ -564,9 +567,11 @@ mod tests {
         match decode(&header(opcode), body, landed) {
             Message::Operation(op, _, _) | Message::Close(_, _, op) => Ok(op),
             Message::Refused(errno) => Err(errno),
-            Message::Forget(_) | Message::Interrupt(_) | Message::Destroy | Message::Lock(..) => {
-                Err(Errno::PROTO)
-            }
+            Message::Forget(_)
+            | Message::Interrupt(_)
+            | Message::Syncfs
+            | Message::Destroy
+            | Message::Lock(..) => Err(Errno::PROTO),
         }
     }
 

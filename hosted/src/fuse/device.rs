@@ -31,10 +31,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use superblock::Superblock;
 use zerocopy::IntoBytes;
 
 mod greeting;
 mod reader;
+mod superblock;
+
+pub use superblock::{PendingReply, SuperblockHandler};
 
 /// Threads that read requests by turns.
 const READERS: usize = 4;
@@ -56,6 +60,7 @@ pub(super) struct Device {
     /// Some program has asked for a lock by fcntl(2), which ends when its process closes the file.
     /// Before that the kernel need not tell of readers that close theirs.
     has_locked: AtomicBool,
+    superblock: Superblock,
 }
 
 /// Whether an answer got there.
@@ -231,6 +236,7 @@ impl Mount {
             writes_copies: AtomicBool::new(false),
             intake,
             has_locked: AtomicBool::new(false),
+            superblock: Superblock::default(),
         });
         let (maps_shared, has_locks, readers) = (false, false, Mutex::default());
         let mut mount = Mount { device, point, maps_shared, has_locks, readers };
@@ -309,20 +315,52 @@ impl Mount {
         Replies(Arc::clone(&self.device))
     }
 
-    /// Unmounts, unless something in it is in use: then EBUSY. Nothing happens if that was done
-    /// before, by whomever.
+    /// The mount's `major:minor`.
+    #[must_use]
+    pub fn device_number(&self) -> &str {
+        self.point.device()
+    }
+
+    /// Why the mount is of type `fuse` although [`Options::fuseblk`] prefers `fuseblk`.
+    #[must_use]
+    pub fn fallback_reason(&self) -> Option<&str> {
+        self.point.fallback_reason()
+    }
+
+    /// Whether sync(2) and syncfs(2) reach this mount. No INIT flag says so, and distributions
+    /// backport features, so this makes the kernel sync the mount once and looks for the request.
+    #[must_use]
+    pub fn receives_syncfs(&self) -> bool {
+        let superblock = &self.device.superblock;
+        // If the call is refused, no request arrives, and the answer is the safe one.
+        let _ = superblock.own_call(|| self.point.sync());
+        superblock.has_synced.load(Ordering::SeqCst)
+    }
+
+    /// Whether DESTROY has arrived: the file system is mounted nowhere any more.
+    #[must_use]
+    pub fn is_destroyed(&self) -> bool {
+        self.device.superblock.is_destroyed.load(Ordering::SeqCst)
+    }
+
+    /// Unmounts, or fails with EBUSY if the mount is in use. Does nothing if it is already gone.
     pub fn unmount(&self) -> io::Result<()> {
-        self.point.detach(Detach::IfIdle)
+        self.take_away(|| self.point.detach(Detach::IfIdle))
     }
 
-    /// Takes the mount from the tree. It goes on for those who use it, until the last has ended.
+    /// Unmounts lazily: the mount lives on until its last user is done.
     pub fn detach(&self) -> io::Result<()> {
-        self.point.detach(Detach::Lazily)
+        self.take_away(|| self.point.detach(Detach::Lazily))
     }
 
-    /// Ends the connection: all that is under way or comes later fails.
+    /// Aborts the connection: all requests in flight, and all later ones, fail.
     pub fn abort(&self) -> io::Result<()> {
-        self.point.abort()
+        self.take_away(|| self.point.abort())
+    }
+
+    fn take_away(&self, call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        // After DESTROY the path and the device number may belong to another mount.
+        if self.is_destroyed() { Ok(()) } else { self.device.superblock.own_call(call) }
     }
 
     /// Waits until the kernel has ended the connection: nobody uses the mount any more, or it was

@@ -1,4 +1,4 @@
-//! Mount points: how one comes to be, and how it goes away.
+//! Mounting and unmounting: as `fuseblk`, as `fuse`, or through fusermount3.
 //!
 //! # Invariants
 //!
@@ -13,15 +13,33 @@ use crate::mounts::mounts;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::mount::{FsPickFlags, MountFlags, UnmountFlags};
+use rustix::mount::{fsconfig_reconfigure, fspick, mount, unmount};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use self_wait::without_descriptors;
 use std::ffi::CString;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+mod fuseblk;
+mod self_wait;
+
+pub(super) use self_wait::NamespacePin;
+
+/// Whether to mount as `fuseblk`, which needs root and a loop device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fuseblk {
+    /// Mount as `fuse`.
+    Never,
+    /// Fall back to `fuse` if `fuseblk` fails.
+    Preferred,
+    /// Fail if `fuseblk` fails.
+    Required,
+}
 
 /// How a file system is mounted.
 #[derive(Debug, Clone)]
@@ -33,14 +51,17 @@ pub struct Options {
     /// Users other than the one who mounts get in, with the permissions they have. Off is for
     /// experiments: the mount of a disk is for everybody.
     pub allow_other: bool,
-    /// Device files don't work. Otherwise whoever can name one can open it, whatever its
-    /// permissions are: the kernel doesn't ask the mount. A user's mount always has it.
+    /// Device files cannot be opened. Always set for an unprivileged user's mount.
     pub nodev: bool,
     /// Set-user-ID has no effect. Off when root mounts, as with other disk file systems: whoever
     /// can write the shared device is trusted anyway. A user's mount always has it.
     pub nosuid: bool,
     /// Nothing can be executed.
     pub noexec: bool,
+    /// The file system type to use.
+    pub fuseblk: Fuseblk,
+    /// SELinux options such as `context="..."`, passed to the kernel as they are.
+    pub contexts: Vec<String>,
     /// Locks of files by flock(2) and fcntl(2) are the mount's, and not the kernel's own.
     pub file_locks: bool,
     /// Files have access control lists, by which the kernel checks who may do what.
@@ -62,6 +83,8 @@ impl Default for Options {
             nodev: false,
             nosuid: false,
             noexec: false,
+            fuseblk: Fuseblk::Never,
+            contexts: Vec::new(),
             file_locks: false,
             acls: false,
             idmap: false,
@@ -78,6 +101,12 @@ pub(super) struct MountPoint {
     /// `major:minor` of the device the kernel made for it.
     device: String,
     by_helper: bool,
+    is_fuseblk: bool,
+    /// Why it is not `fuseblk`, if that was preferred.
+    fallback_reason: Option<String>,
+    /// The connection's `abort` file. Opened at mount, because connection numbers are reused.
+    abort: Option<File>,
+    _pin: Option<NamespacePin>,
 }
 
 /// A way to take a mount away.
@@ -122,7 +151,7 @@ pub fn clear_away(at: &Path, source: &str) -> bool {
         let there = mounts().ok()?.into_iter().rfind(|mount| mount.path == path)?;
         let by_helper = !rustix::process::geteuid().is_root();
         let is_ours = there.is_outrider() && there.source == Path::new(source);
-        is_ours.then_some(MountPoint { path, device: there.device, by_helper })
+        is_ours.then(|| MountPoint::new(path, there.device, by_helper))
     };
     is_dead && left().is_some_and(|point| point.detach(Detach::Lazily).is_ok())
 }
@@ -130,41 +159,79 @@ pub fn clear_away(at: &Path, source: &str) -> bool {
 /// Mounts at an existing directory, and gives the connection to the kernel.
 pub(super) fn attach(at: &Path, options: &Options) -> io::Result<(OwnedFd, MountPoint)> {
     let path = mount_point(at)?;
-    let (device, by_helper) = match attach_as_root(&path, options) {
-        Err(Errno::PERM | Errno::ACCESS) => (attach_by_helper(&path, options)?, true),
-        attached => (attached?, false),
+    let (block, fallback_reason) = match options.fuseblk {
+        Fuseblk::Never => (None, None),
+        Fuseblk::Preferred | Fuseblk::Required => match attach_fuseblk(&path, options) {
+            Ok(block) => (Some(block), None),
+            Err(error) if options.fuseblk == Fuseblk::Preferred => (None, Some(error.to_string())),
+            Err(error) => {
+                let what = format!("-o fuseblk needs root and a free loop device: {error}");
+                return Err(io::Error::other(what));
+            }
+        },
+    };
+    let (device, pin, by_helper) = match block {
+        Some((device, pin)) => (device, Some(pin), false),
+        None => match attach_fuse(&path, options) {
+            Err(Errno::PERM | Errno::ACCESS) => (attach_by_helper(&path, options)?, None, true),
+            Err(Errno::INVAL) if !options.contexts.is_empty() => {
+                let contexts = options.contexts.join(",");
+                let what = format!("the kernel rejects {contexts}; check that SELinux is enabled");
+                return Err(io::Error::other(what));
+            }
+            attached => (attached?, None, false),
+        },
     };
     // It is there: nobody else can have mounted over it before the first request is answered,
     // because the path can't be walked until then.
     let number = device_at(&path)?.ok_or(Errno::NOENT)?;
-    Ok((device, MountPoint { path, device: number, by_helper }))
+    let point = MountPoint::new(path, number, by_helper);
+    let (abort, is_fuseblk) = (open_abort_file(point.number()), pin.is_some());
+    Ok((device, MountPoint { is_fuseblk, fallback_reason, abort, _pin: pin, ..point }))
 }
 
-fn attach_as_root(path: &Path, options: &Options) -> rustix::io::Result<OwnedFd> {
-    let flags = OFlags::RDWR | OFlags::CLOEXEC;
-    let device = rustix::fs::open("/dev/fuse", flags, Mode::empty())?;
+fn attach_fuseblk(path: &Path, options: &Options) -> io::Result<(OwnedFd, NamespacePin)> {
+    let pin = NamespacePin::new()?;
+    // The block size that a `fuse` mount has.
+    let block_size = format!(",blksize={}", rustix::param::page_size());
+    let (device, data) = connect(options, &block_size)?;
+    fuseblk::mount_on_loop(&options.source, path, mount_flags(options), &data)?;
+    Ok((device, pin))
+}
+
+fn attach_fuse(path: &Path, options: &Options) -> rustix::io::Result<OwnedFd> {
+    let (device, data) = connect(options, "")?;
+    mount(options.source.as_str(), path, "fuse.outrider", mount_flags(options), data.as_c_str())?;
+    Ok(device)
+}
+
+/// Opens a new connection. Returns it with the data argument of mount(2), which ends with `extra`.
+fn connect(options: &Options, extra: &str) -> rustix::io::Result<(OwnedFd, CString)> {
+    let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let fd = device.as_raw_fd();
     let mut data = format!("fd={fd},rootmode=40000,user_id=0,group_id=0,default_permissions");
     if options.allow_other {
         data.push_str(",allow_other");
     }
-    let data = CString::new(data).expect("there is no NUL in it");
+    options.contexts.iter().for_each(|context| data.extend([",", context]));
+    Ok((device, CString::new(data + extra).map_err(|_| Errno::INVAL)?))
+}
+
+fn mount_flags(options: &Options) -> MountFlags {
     let flags = [
         (options.read_only, MountFlags::RDONLY),
         (options.nodev, MountFlags::NODEV),
         (options.nosuid, MountFlags::NOSUID),
         (options.noexec, MountFlags::NOEXEC),
     ];
-    let flags = flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect();
-    mount(options.source.as_str(), path, "fuse.outrider", flags, data.as_c_str())?;
-    Ok(device)
+    flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect()
 }
 
 /// Users mount through the set-user-ID program of the package fuse3, which hands the connection
 /// back through a socket: here its standard input.
 fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
     let (ours, theirs) = UnixStream::pair()?;
-    let source = &options.source;
+    let source = options.source.replace('\\', r"\\").replace(',', r"\,");
     let mut list = format!("fsname={source},subtype=outrider,nodev,nosuid,default_permissions");
     for (on, option) in [
         (options.read_only, ",ro"),
@@ -173,6 +240,7 @@ fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
     ] {
         list.push_str(if on { option } else { "" });
     }
+    options.contexts.iter().for_each(|context| list.extend([",", context]));
     let child = Command::new("fusermount3")
         .args(["-o", &list, "--"])
         .arg(path)
@@ -206,6 +274,26 @@ fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
 }
 
 impl MountPoint {
+    fn new(path: PathBuf, device: String, by_helper: bool) -> MountPoint {
+        let (is_fuseblk, fallback_reason) = (false, None);
+        MountPoint { path, device, by_helper, is_fuseblk, fallback_reason, abort: None, _pin: None }
+    }
+
+    pub(super) fn device(&self) -> &str {
+        &self.device
+    }
+
+    pub(super) fn fallback_reason(&self) -> Option<&str> {
+        self.fallback_reason.as_deref()
+    }
+
+    /// Makes the kernel sync the file system, by a remount that changes nothing. Unlike syncfs(2),
+    /// that needs no open file, so it waits for no cluster lock.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let flags = FsPickFlags::FSPICK_CLOEXEC | FsPickFlags::FSPICK_SYMLINK_NOFOLLOW;
+        without_descriptors(|| fsconfig_reconfigure(fspick(CWD, &self.path, flags)?))
+    }
+
     /// Whether our mount is what is found at the path.
     fn is_there(&self) -> io::Result<bool> {
         Ok(device_at(&self.path)?.as_ref() == Some(&self.device))
@@ -223,7 +311,7 @@ impl MountPoint {
             Detach::IfIdle => UnmountFlags::NOFOLLOW,
             Detach::Lazily => UnmountFlags::NOFOLLOW | UnmountFlags::DETACH,
         };
-        Ok(unmount(&self.path, flags)?)
+        without_descriptors(|| unmount(&self.path, flags))
     }
 
     fn detach_by_helper(&self, how: Detach) -> io::Result<()> {
@@ -238,15 +326,17 @@ impl MountPoint {
         Err(Errno::BUSY.into())
     }
 
-    /// That of its connection, among the kernel's. None has 0.
+    /// The connection's number: the device number in the kernel's encoding. Never 0.
     pub(super) fn number(&self) -> u32 {
-        self.device.split_once(':').and_then(|(_, minor)| minor.parse().ok()).unwrap_or(0)
+        let (major, minor) = self.device.split_once(':').unwrap_or_default();
+        major.parse::<u32>().unwrap_or(0) << 20 | minor.parse().unwrap_or(0)
     }
 
-    /// Has the kernel read so far ahead, and not 128 KiB. Only user 0 can.
+    /// Sets the kernel's readahead, which defaults to 128 KiB. Needs root.
     pub(super) fn read_ahead(&self, bytes: usize) -> io::Result<()> {
+        let (device, suffix) = (&self.device, if self.is_fuseblk { "-fuseblk" } else { "" });
         fs::write(
-            format!("/sys/class/bdi/{}/read_ahead_kb", self.device),
+            format!("/sys/class/bdi/{device}{suffix}/read_ahead_kb"),
             (bytes >> 10).to_string(),
         )
     }
@@ -254,9 +344,8 @@ impl MountPoint {
     /// Ends the connection: everything under way, and everything that comes later, fails. Doesn't
     /// touch the tree of the mount, so it works whatever hangs in there.
     pub(super) fn abort(&self) -> io::Result<()> {
-        match fs::write(abort_file(self.number()), "1") {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            aborted => return aborted,
+        if let Some(abort) = &self.abort {
+            return Ok(rustix::io::write(abort, b"1").map(drop)?);
         }
         if !self.is_there()? {
             return Ok(());
@@ -269,9 +358,15 @@ impl MountPoint {
     }
 }
 
-/// Who writes to it ends the connection with this number.
-pub(super) fn abort_file(number: u32) -> String {
-    format!("/sys/fs/fuse/connections/{number}/abort")
+/// Opens the file that aborts the connection with this number when it is written. Root gets it
+/// from a private mount of fusectl, which containers and small systems do not have mounted.
+pub(super) fn open_abort_file(number: u32) -> Option<File> {
+    let directory = fuseblk::detached("fusectl").or_else(|_| {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        rustix::fs::open("/sys/fs/fuse/connections", flags, Mode::empty())
+    });
+    let (path, flags) = (format!("{number}/abort"), OFlags::WRONLY | OFlags::CLOEXEC);
+    rustix::fs::openat(directory.ok()?, path, flags, Mode::empty()).ok().map(File::from)
 }
 
 /// `major:minor` of what is mounted on top at the path, if anything is, from the table of mounts:

@@ -10,6 +10,7 @@
 use crate::report::Level;
 use outrider_core::format::quorum::Slot;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -34,13 +35,20 @@ pub struct MountOptions {
     pub snapshot: bool,
     /// Users other than the one who mounts get in.
     pub allow_other: bool,
-    /// Device files don't work. The kernel opens one without asking the mount whether the user may,
-    /// so they must be asked for.
+    /// Device files cannot be opened.
     pub nodev: bool,
     /// Set-user-ID has no effect.
     pub nosuid: bool,
     /// Nothing can be executed.
     pub noexec: bool,
+    /// Whether to mount as `fuseblk`. By default a writable mount does where it can.
+    pub fuseblk: Option<bool>,
+    /// How long sync(2), syncfs(2) and umount(2) wait for the mount.
+    pub sync_timeout: Duration,
+    /// SELinux options, each as `name="label"`.
+    pub contexts: Vec<String>,
+    /// The option `acl` was given. Whether ACLs work depends on the volume alone.
+    pub acl: bool,
     /// Locks by flock(2) and fcntl(2) hold on all hosts, not only on this one.
     pub cluster_locks: bool,
     /// Syncs go to a journal, if the volume has that feature; else each is a transaction.
@@ -77,6 +85,10 @@ impl Default for MountOptions {
             nodev: true,
             nosuid: false,
             noexec: false,
+            fuseblk: None,
+            sync_timeout: Duration::from_secs(30),
+            contexts: Vec::new(),
+            acl: false,
             cluster_locks: true,
             journal: true,
             no_server: None,
@@ -139,7 +151,7 @@ impl std::fmt::Display for OptionError {
 impl std::error::Error for OptionError {}
 
 /// Options that are true of every mount, or that are for those who read fstab.
-const SILENT: [&str; 23] = [
+const SILENT: &[&str] = &[
     "defaults",
     "auto",
     "noauto",
@@ -151,6 +163,8 @@ const SILENT: [&str; 23] = [
     "nofail",
     "_netdev",
     "async",
+    "user_xattr",
+    "seclabel",
     // Reading isn't recorded, whatever is asked for.
     "atime",
     "noatime",
@@ -180,9 +194,9 @@ impl MountOptions {
     /// For the first that can't be had.
     pub fn parse(list: &str, sloppy: bool) -> Result<MountOptions, OptionError> {
         let mut options = MountOptions::default();
-        let remount = list.split(',').any(|option| option.trim() == "remount");
+        let remount = split(list).any(|option| option == "remount");
         let mut asks_to_write = false;
-        for option in list.split(',').map(str::trim).filter(|option| !option.is_empty()) {
+        for option in split(list) {
             match option {
                 "rw" => asks_to_write = true,
                 "ro" => asks_to_write = false,
@@ -227,6 +241,18 @@ impl MountOptions {
             ("nosuid", None) => self.nosuid = true,
             ("exec", None) => self.noexec = false,
             ("noexec", None) => self.noexec = true,
+            ("fuseblk", None) => self.fuseblk = Some(true),
+            ("nofuseblk", None) => self.fuseblk = Some(false),
+            ("sync_timeout", value) => {
+                let seconds = value.and_then(|value| value.parse::<NonZeroU32>().ok());
+                self.sync_timeout = Duration::from_secs(seconds.ok_or_else(wrong)?.get().into());
+            }
+            ("context" | "fscontext" | "defcontext" | "rootcontext", value) => {
+                let label = value.and_then(selinux_label).ok_or_else(wrong)?;
+                self.contexts.retain(|other| other.split('=').next() != Some(name));
+                self.contexts.push(format!("{name}=\"{label}\""));
+            }
+            ("acl", None) => self.acl = true,
             ("clusterlocks", None) => self.cluster_locks = true,
             ("locallocks", None) => self.cluster_locks = false,
             ("journal", None) => self.journal = true,
@@ -269,6 +295,22 @@ impl MountOptions {
             || SILENT_PREFIXES.iter().any(|prefix| option.starts_with(prefix));
         if known { Ok(()) } else { Err(OptionError::Unknown(option.to_owned())) }
     }
+}
+
+/// Splits a list at the commas that are outside double quotes. Unbalanced quotes protect nothing.
+fn split(list: &str) -> impl Iterator<Item = &str> {
+    let (is_balanced, mut is_quoted) = (list.matches('"').count().is_multiple_of(2), false);
+    let options = list.split(move |character| {
+        is_quoted ^= is_balanced && character == '"';
+        character == ',' && !is_quoted
+    });
+    options.map(str::trim).filter(|option| !option.is_empty())
+}
+
+/// An SELinux label without the quotes around it.
+fn selinux_label(value: &str) -> Option<&str> {
+    let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
+    (!label.is_empty() && !label.contains('"')).then_some(label)
 }
 
 /// Where metrics are served: an address and a port, or a port that only this host reaches.
@@ -371,6 +413,36 @@ mod tests {
             assert_eq!(parsed.metrics, Some(at.parse().unwrap()));
         }
         for wrong in ["metrics", "metrics=", "metrics=host:1", "metrics=70000", "metrics=::1"] {
+            assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
+        }
+    }
+
+    #[test]
+    fn selinux_labels_may_contain_quoted_commas() {
+        let parsed = parse(r#"context=a,ro,fscontext=u:r:t:s0,context="u:r:t:s0:c1,c2",noexec"#);
+        let parsed = parsed.unwrap();
+        assert_eq!(parsed.contexts, [r#"fscontext="u:r:t:s0""#, r#"context="u:r:t:s0:c1,c2""#]);
+        assert!(parsed.read_only && parsed.noexec);
+        assert!(!parse(r#"rootcontext="a,remount,b""#).unwrap().remount);
+        assert!(parse(r#"comment=5",ro"#).unwrap().read_only);
+        for wrong in
+            ["context", "defcontext=", r#"context="""#, r#"context="a"#, r#"context=a"b,c""#]
+        {
+            assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
+        }
+    }
+
+    #[test]
+    fn options_of_local_file_systems_are_accepted() {
+        let expected = MountOptions { acl: true, ..MountOptions::default() };
+        assert_eq!(parse("acl,user_xattr,seclabel"), Ok(expected));
+        assert!(parse("noacl").is_err() && parse("nouser_xattr").is_err());
+    }
+
+    #[test]
+    fn sync_timeout_is_a_positive_number_of_seconds() {
+        assert_eq!(parse("sync_timeout=5").unwrap().sync_timeout, Duration::from_secs(5));
+        for wrong in ["sync_timeout", "sync_timeout=0", "sync_timeout=-1", "sync_timeout=1s"] {
             assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
         }
     }

@@ -17,13 +17,15 @@ pub(super) const UNIT: &str = "outrider-server@.service";
 
 /// What the program is called by mount(8), umount(8), mkfs(8), fsck(8) and fstab; and the command
 /// whose page tells of it.
-const NAMES: [(&str, &str); 6] = [
+const NAMES: [(&str, &str); 8] = [
     ("mkfs.outrider", "mkfs"),
     ("fsck.outrider", "check"),
     ("mount.outrider", "mount"),
     ("mount.fuse.outrider", "mount"),
+    ("mount.fuseblk.outrider", "mount"),
     ("umount.outrider", "umount"),
     ("umount.fuse.outrider", "umount"),
+    ("umount.fuseblk.outrider", "umount"),
 ];
 
 /// Where each shell looks for completions.

@@ -118,9 +118,8 @@ impl<F: Filesystem> Reader<F> {
                     let _ = self.device.refuse(header.unique, Errno::AGAIN);
                 }
             }
-            Message::Destroy => {
-                let _ = self.device.write_answer(header.unique, 0, &[]);
-            }
+            Message::Syncfs => self.device.on_syncfs(header.unique),
+            Message::Destroy => self.device.on_destroy(header.unique),
             Message::Refused(errno) => {
                 let _ = self.device.refuse(header.unique, errno);
             }

@@ -1,0 +1,84 @@
+//! Requests about the mount as a whole: SYNCFS and DESTROY.
+//!
+//! The kernel holds the superblock's `s_umount` lock while it waits for either reply, and sync(2)
+//! needs that lock for every mount. A handler must therefore reply within a bounded time.
+
+use super::{Device, Replies};
+use rustix::io::Errno;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+
+/// Takes the requests. Called by a reader thread, so it must not wait.
+pub trait SuperblockHandler: Send + Sync + std::fmt::Debug {
+    /// sync(2), syncfs(2) or a remount waits until all earlier changes are durable.
+    fn handle_syncfs(&self, reply: PendingReply);
+
+    /// The last reference to the mount is gone, and the thread that dropped it waits, usually in
+    /// umount(2). No further request comes. The exit of this process also ends that wait.
+    fn handle_destroy(&self, reply: PendingReply);
+}
+
+/// A request that has not been answered.
+#[derive(Debug)]
+#[must_use]
+pub struct PendingReply {
+    device: Arc<Device>,
+    unique: u64,
+}
+
+impl PendingReply {
+    /// Replies with success or an errno. Does nothing if the connection has ended.
+    pub fn send(self, result: Result<(), Errno>) {
+        let error = result.err().map_or(0, |errno| -errno.raw_os_error());
+        let _ = self.device.write_answer(self.unique, error, &[]);
+    }
+}
+
+/// The connection's state for these requests.
+#[derive(Debug, Default)]
+pub(super) struct Superblock {
+    handler: OnceLock<Arc<dyn SuperblockHandler>>,
+    /// A SYNCFS has arrived.
+    pub(super) has_synced: AtomicBool,
+    /// DESTROY has arrived.
+    pub(super) is_destroyed: AtomicBool,
+    /// The daemon is in a system call that may drop the last reference to its own mount.
+    in_own_call: AtomicBool,
+}
+
+impl Superblock {
+    /// Runs such a call. DESTROY is answered at once meanwhile: the daemon cannot wait for itself.
+    pub(super) fn own_call<R>(&self, call: impl FnOnce() -> R) -> R {
+        self.in_own_call.store(true, SeqCst);
+        let result = call();
+        self.in_own_call.store(false, SeqCst);
+        result
+    }
+}
+
+impl Device {
+    pub(super) fn on_syncfs(self: &Arc<Self>, unique: u64) {
+        self.superblock.has_synced.store(true, SeqCst);
+        let reply = PendingReply { device: Arc::clone(self), unique };
+        match self.superblock.handler.get() {
+            Some(handler) => handler.handle_syncfs(reply),
+            None => reply.send(Err(Errno::NOSYS)),
+        }
+    }
+
+    pub(super) fn on_destroy(self: &Arc<Self>, unique: u64) {
+        self.superblock.is_destroyed.store(true, SeqCst);
+        let reply = PendingReply { device: Arc::clone(self), unique };
+        match self.superblock.handler.get().filter(|_| !self.superblock.in_own_call.load(SeqCst)) {
+            Some(handler) => handler.handle_destroy(reply),
+            None => reply.send(Ok(())),
+        }
+    }
+}
+
+impl Replies {
+    /// Sets the handler of SYNCFS and DESTROY. Only the first call counts.
+    pub fn handle_superblock_with(&self, handler: Arc<dyn SuperblockHandler>) {
+        let _ = self.0.superblock.handler.set(handler);
+    }
+}

@@ -1,0 +1,100 @@
+//! The marker by which `outrider umount` finds the daemon of a mount.
+//!
+//! While its file system is mounted anywhere, the daemon keeps a memfd open that is named after the
+//! mount's device number. Finding it in `/proc` takes no request to the mount, so it works for any
+//! bind mount, from an outer pid namespace, and while the daemon is paused.
+//!
+//! A process that will wait for the daemon by itself holds a shared flock on the marker. The daemon
+//! then does not hold that process's umount(2) call, in which no signal would reach it.
+
+use super::Mounted;
+use crate::sys::procfs::{Process, is_own_namespace};
+use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
+use rustix::process::Pid;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+const PREFIX: &str = "outrider-mount-";
+
+/// Descriptors examined in each process. A daemon has a few dozen; other programs have millions.
+const DESCRIPTORS_MAX: usize = 1024;
+
+/// The daemon's side.
+#[derive(Debug)]
+pub struct Marker(OwnedFd);
+
+impl Marker {
+    /// Marks this process as the daemon of the mount with this `major:minor`.
+    ///
+    /// # Errors
+    ///
+    /// If no descriptor is left.
+    pub fn new(device: &str) -> io::Result<Marker> {
+        Ok(Marker(memfd_create(format!("{PREFIX}{device}"), MemfdFlags::CLOEXEC)?))
+    }
+
+    /// Removes the marker. Returns whether a process has [found](FoundMarker::find) it.
+    #[must_use]
+    pub fn remove(self) -> bool {
+        flock(&self.0, FlockOperation::NonBlockingLockExclusive).is_err()
+    }
+}
+
+/// The side of the process that unmounts.
+#[derive(Debug)]
+pub struct FoundMarker {
+    /// The daemon, in this process's pid namespace.
+    pub pid: Pid,
+    link: PathBuf,
+    name: PathBuf,
+    _locked: File,
+}
+
+impl FoundMarker {
+    /// Finds and locks the marker of a mount. `None` if the daemon has exited, is hidden from this
+    /// process, or is too old to have one.
+    #[must_use]
+    pub fn find(mount: &Mounted) -> Option<FoundMarker> {
+        if !is_own_namespace() {
+            return None;
+        }
+        let name = PathBuf::from(format!("/memfd:{PREFIX}{} (deleted)", mount.device));
+        let candidates = Process::all(Path::new("/proc")).filter_map(|(pid, _)| {
+            let (link, _) = descriptors(pid).find(|(_, target)| *target == name)?;
+            let file = fs::metadata(&link).ok()?;
+            // Any user can create a file of that name.
+            let is_trusted = file.uid() == 0 || Some(file.uid()) == mount.owner;
+            is_trusted.then_some((file.modified().ok()?, pid, link))
+        });
+        // Device numbers are reused, and an earlier daemon may not have noticed its unmount yet.
+        let (_, pid, link) = candidates.max()?;
+        let file = File::open(&link).ok()?;
+        flock(&file, FlockOperation::NonBlockingLockShared).ok()?;
+        Some(FoundMarker { pid: Pid::from_raw(pid.try_into().ok()?)?, link, name, _locked: file })
+    }
+
+    /// Whether the daemon still has the marker: it has not seen its last unmount.
+    #[must_use]
+    pub fn is_present(&self) -> bool {
+        fs::read_link(&self.link).is_ok_and(|target| target == self.name)
+    }
+}
+
+/// Whether the process has the marker of any mount.
+#[must_use]
+pub fn has_marker(pid: Pid) -> bool {
+    let prefix = format!("/memfd:{PREFIX}");
+    descriptors(pid.as_raw_pid().cast_unsigned())
+        .any(|(_, target)| target.to_string_lossy().starts_with(&prefix))
+}
+
+/// The first descriptors of a process: each link in `/proc`, and its target.
+fn descriptors(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    links
+        .take(DESCRIPTORS_MAX)
+        .filter_map(|link| Some((link.path(), fs::read_link(link.path()).ok()?)))
+}

@@ -1,0 +1,172 @@
+//! The program as the helper of mount(8) and umount(8): fstab, bind mounts and namespaces.
+//!
+//! Needs root and /dev/fuse.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::namespace::Namespace;
+use crate::process::{Process, program};
+use crate::volume::{Mount, Volume};
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+fn umount(at: &Path) -> Process {
+    Process::start(Command::new(program()).arg("umount").arg(at))
+}
+
+#[test]
+fn fstab_line_mounts_once_and_unmounts_by_device() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let Some(namespace) = Namespace::with_helpers(&volume) else { return };
+    let mut server = volume.serve();
+    volume.at("at");
+    for kind in ["outrider", "fuse.outrider"] {
+        namespace.sh(&format!("echo $D/volume $D/at {kind} acl,user_xattr,nofail 0 0 > $D/fstab"));
+        namespace.sh("mount -a -T $D/fstab; mount -a -T $D/fstab");
+        let device = volume.device().display().to_string();
+        assert_eq!(namespace.sh("findmnt -no SOURCE $D/at"), device);
+        assert_eq!(namespace.sh("df --output=source $D/at | tail -1"), device);
+        namespace.sh("umount $D/volume; ! findmnt $D/at");
+    }
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn dev_follows_mount8_and_survives_a_remount() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let Some(namespace) = Namespace::with_helpers(&volume) else { return };
+    let mut server = volume.serve();
+    let succeeds = |script| namespace.try_sh(script).status.success();
+    let opens = || succeeds("head -c1 $D/at/zero");
+    namespace.sh("mkdir $D/at; mount -t outrider -o dev,noexec $D/volume $D/at");
+    namespace.sh("mknod -m 600 $D/at/zero c 1 5; mknod -m 644 $D/at/open c 1 5; chmod 755 $D");
+    assert!(opens());
+    assert!(succeeds("setpriv --reuid 1234 head -c1 $D/at/open"));
+    assert!(!succeeds("setpriv --reuid 1234 head -c1 $D/at/zero"));
+    for remount in ["mount -o remount,ro", "$OUTRIDER mount -o remount $D/volume"] {
+        namespace.sh(&format!("{remount} $D/at; findmnt -no VFS-OPTIONS $D/at | grep noexec"));
+        assert!(opens(), "{remount}");
+    }
+    namespace.sh("mount -o remount,nodev $D/at");
+    assert!(!opens());
+    namespace.sh("mount -o remount,dev,exec $D/at; ! findmnt -no VFS-OPTIONS $D/at | grep noexec");
+    assert!(opens());
+    for mount in ["mount -t outrider -o nodev", "$OUTRIDER mount"] {
+        namespace.sh(&format!("umount $D/at; {mount} $D/volume $D/at"));
+        assert!(!opens(), "{mount}");
+    }
+    namespace.sh("umount $D/at");
+    server.stop();
+}
+
+#[test]
+fn bind_mounts_unmount_at_once_and_the_last_one_waits() {
+    for options in ["rw", "nofuseblk"] {
+        let Some(volume) = Volume::make("64M") else { return };
+        let Some(namespace) = Namespace::with_helpers(&volume) else { return };
+        let mut server = volume.serve();
+        let mut command = namespace.command(program());
+        command.args(["mount", "-f", "-o", options]).arg(volume.device()).arg(volume.at("at"));
+        let mut daemon = Process::start(&mut command);
+        daemon.hear("is mounted at");
+        namespace.sh("mkdir $D/at/sub $D/dir; touch $D/at/conf $D/file");
+        for (from, to) in [("at", "dir"), ("at/sub", "dir"), ("at/conf", "file")] {
+            for flag in ["", "-c", "-l"] {
+                let bind = format!("mount --bind $D/{from} $D/{to}");
+                namespace.sh(&format!("{bind}; umount {flag} $D/{to}; ! findmnt $D/{to}"));
+            }
+        }
+        namespace.sh("mount --bind $D/at/conf $D/file; umount $D/at; echo data > $D/file");
+        namespace.sh("umount $D/file");
+        assert!(!daemon.is_running(), "{options}");
+        assert!(daemon.end().success());
+        server.stop();
+    }
+}
+
+#[test]
+fn copy_in_a_private_namespace_unmounts_at_once() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    // In the second case the daemon is outside the command's pid namespace.
+    for prefix in ["", "unshare --pid --fork --mount-proc"] {
+        let script = "sh -ec '$OUTRIDER umount $D/at; ! findmnt $D/at'";
+        Namespace::new(&volume).sh(&format!("echo data > $D/at/file; {prefix} {script}"));
+        assert_eq!(fs::read(at.join("file")).unwrap(), b"data\n");
+    }
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn umount_reports_a_lazily_unmounted_bind_mount_that_is_still_in_use() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let ((mut mount, at), bind) = (volume.mount("at"), volume.at("bind"));
+    rustix::mount::mount_bind(&at, &bind).unwrap();
+    let open = File::create(bind.join("file"));
+    rustix::mount::unmount(&bind, rustix::mount::UnmountFlags::DETACH).unwrap();
+    let mut umount = umount(&at);
+    umount.hear("is unmounted here, but still");
+    assert_eq!(umount.end().code(), Some(1));
+    drop(open.unwrap());
+    assert!(mount.process.end().success());
+    server.stop();
+}
+
+#[test]
+fn umount_waits_for_a_daemon_in_another_pid_namespace() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let at = volume.at("at");
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--fork", "--kill-child"]).arg(program());
+    command.args(["mount", "-f", "-o", "nofuseblk,nojournal"]).arg(volume.device()).arg(&at);
+    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
+    mount.process.hear("is mounted at");
+    fs::write(at.join("file"), "old").unwrap();
+    assert!(umount(&at).end().success());
+    // The daemon has left, so killing its namespace loses nothing.
+    mount.kill();
+    let (mount, at) = volume.mount("at");
+    assert_eq!(fs::read(at.join("file")).unwrap(), b"old");
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn helpers_act_in_the_namespace_given_by_dash_n() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let Some(caller) = Namespace::with_helpers(&volume) else { return };
+    let (target, mut server) = (Namespace::new(&volume), volume.serve());
+    let pid = target.holder.id();
+    caller.sh(&format!("mkdir $D/at; mount -N {pid} -t outrider $D/volume $D/at; ! findmnt $D/at"));
+    target.sh("findmnt $D/at; echo data > $D/at/file");
+    caller.sh(&format!("$D/sbin/umount.outrider $D/at -N /proc/{pid}/ns/mnt"));
+    target.sh("! findmnt $D/at");
+    let refused = caller.try_sh("$D/sbin/mount.outrider $D/volume $D/at -N /dev/null");
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("enter the mount namespace"));
+    assert_eq!(refused.status.code(), Some(32));
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn selinux_context_reaches_the_kernel_in_one_piece() {
+    const CONTEXT: &str = r#"context="system_u:object_r:container_file_t:s0:c1,c2""#;
+    let Some(volume) = Volume::make("64M") else { return };
+    let (namespace, mut server) = (Namespace::new(&volume), volume.serve());
+    let mount = format!("mkdir $D/at; $OUTRIDER mount -o '{CONTEXT},noexec' $D/volume $D/at");
+    let output = namespace.try_sh(&mount);
+    if output.status.success() {
+        assert!(
+            namespace.sh("findmnt -no OPTIONS $D/at; $OUTRIDER umount $D/at").contains(CONTEXT)
+        );
+    } else {
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.contains(&format!("the kernel rejects {CONTEXT};")), "{error}");
+    }
+    server.stop();
+}

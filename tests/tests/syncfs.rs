@@ -1,0 +1,202 @@
+//! Durability through syncfs(2) and umount(2), and the `fuseblk` mount that provides it.
+//!
+//! Needs root and /dev/fuse. No test calls sync(2), which would reach other tests' mounts.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::namespace::Namespace;
+use crate::process::{Process, is_linux_at_least, program, until};
+use crate::volume::{Mount, Volume};
+use rustix::fs::syncfs;
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+/// Part of the warning of a mount that syncfs does not reach.
+const WARNING: &str = "syncfs do not wait";
+
+fn volume_with_loop_devices() -> Option<Volume> {
+    let volume = Volume::make("64M")?;
+    if File::open("/dev/loop-control").is_err() {
+        println!("skipped: needs loop devices");
+        return None;
+    }
+    Some(volume)
+}
+
+/// Mounts with a command that runs the program. Returns the warning about syncfs too, if any.
+fn mount_by(mut command: Command, volume: &Volume, options: &str) -> (Mount, Option<String>) {
+    let at = volume.at("at");
+    command.args(["mount", "-f", "-o", options]).arg(volume.device()).arg(&at);
+    let mut mount = Mount { process: Process::start(&mut command), at };
+    let log = mount.process.hear_all("is mounted at");
+    (mount, log.into_iter().find(|line| line.contains(WARNING)))
+}
+
+/// A mount that receives SYNCFS. `None` on an older kernel.
+fn mount_with_syncfs(volume: &Volume, options: &str) -> Option<Mount> {
+    let (mount, warning) = mount_by(Command::new(program()), volume, options);
+    if let Some(warning) = warning {
+        assert!(!is_linux_at_least([6, 18]), "{warning}");
+        println!("skipped: needs a kernel that sends SYNCFS");
+        return None;
+    }
+    Some(mount)
+}
+
+/// The source and type of the mount at a path.
+fn table_entry(at: &Path) -> Option<(String, String)> {
+    let table = fs::read_to_string("/proc/self/mounts").unwrap();
+    let mut lines = table.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+    lines.find(|line| Path::new(line[1]) == at).map(|line| (line[0].into(), line[2].into()))
+}
+
+#[test]
+fn files_survive_a_crash_after_syncfs() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let Some(mount) = mount_with_syncfs(&volume, "nocache") else { return };
+    let root = File::open(&mount.at).unwrap();
+    (0..50).for_each(|name| fs::write(mount.at.join(name.to_string()), "data").unwrap());
+    syncfs(&root).unwrap();
+    mount.kill();
+    let (mount, at) = volume.mount("again");
+    (0..50).for_each(|name| assert_eq!(fs::read(at.join(name.to_string())).unwrap(), b"data"));
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn syncfs_without_a_server_times_out_and_keeps_the_changes() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let Some(mut mount) = mount_with_syncfs(&volume, "nojournal,sync_timeout=1") else { return };
+    let file = File::create(mount.at.join("file")).unwrap();
+    file.sync_all().unwrap();
+    server.stop();
+    assert_eq!(syncfs(&file), Ok(()), "a clean mount needs no server");
+    file.set_len(7).unwrap();
+    assert_eq!(syncfs(&file), Err(Errno::IO));
+    mount.process.hear("sync timed out");
+    let mut server = volume.serve();
+    until("syncfs succeeds", || syncfs(&file).ok());
+    assert_eq!(file.metadata().unwrap().len(), 7);
+    drop(file);
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn umount_syscall_waits_until_the_daemon_has_committed_and_exited() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount_with("at", "nojournal,sync_timeout=300");
+    fs::write(at.join("file"), "old").unwrap();
+    server.stop();
+    fs::write(at.join("file"), "new").unwrap();
+    let mut umount = Process::start(Command::new("umount").arg("-ic").arg(&at));
+    until("it is out of the table", || table_entry(&at).is_none().then_some(()));
+    assert!(umount.is_running());
+    let mut server = volume.serve();
+    assert!(umount.end().success());
+    assert!(!mount.process.is_running());
+    assert!(mount.process.end().success());
+    let (mount, at) = volume.mount("at");
+    assert_eq!(fs::read(at.join("file")).unwrap(), b"new");
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn lazy_umount_command_does_not_wait_for_a_server() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount_with("at", "nojournal,sync_timeout=300");
+    fs::write(at.join("file"), "old").unwrap();
+    server.stop();
+    fs::write(at.join("file"), "new").unwrap();
+    let mut umount = Process::start(Command::new(program()).args(["umount", "-l"]).arg(&at));
+    assert!(umount.end().success());
+    assert!(mount.process.is_running());
+}
+
+#[test]
+fn clean_client_exits_when_no_server_is_left() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount_with("at", "nojournal");
+    File::create(at.join("file")).unwrap().sync_all().unwrap();
+    server.stop();
+    let mut umount = Process::start(Command::new(program()).arg("umount").arg(&at));
+    assert!(umount.end().success());
+    mount.process.hear("all changes are durable");
+    assert!(mount.process.end().success());
+}
+
+#[test]
+fn table_shows_the_volume_and_the_loop_device_detaches_after_a_crash() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    let source = volume.device().to_str().unwrap().to_owned();
+    assert_eq!(table_entry(&at), Some((source, "fuseblk.outrider".to_owned())));
+    let number = fs::metadata(&at).unwrap().dev();
+    let sys = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    let read = |name| fs::read_to_string(format!("{sys}/{name}")).ok();
+    assert_eq!(read("loop/autoclear").as_deref(), Some("1\n"));
+    // Another test may attach the device again at once, but that changes its sequence number.
+    let sequence = read("diskseq");
+    mount.kill();
+    until("it is detached", || {
+        (read("loop/autoclear").is_none() || read("diskseq") != sequence).then_some(())
+    });
+    server.stop();
+}
+
+#[test]
+fn plain_mount_warns_and_writes_its_journal_when_idle() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, warning) = mount_by(Command::new(program()), &volume, "nofuseblk");
+    assert_eq!(table_entry(&mount.at).unwrap().1, "fuse.outrider");
+    assert!(warning.is_some());
+    until("the journal is written without an fsync", || {
+        fs::write(mount.at.join("file"), "data").unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        let counters = Command::new(program()).arg("counters").arg(&mount.at).output().unwrap();
+        let counters = String::from_utf8(counters.stdout).unwrap();
+        let line = counters.lines().find(|line| line.starts_with("journal.entries")).unwrap();
+        (line.split_whitespace().last() != Some("0")).then_some(())
+    });
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn mount_falls_back_without_loop_devices_unless_fuseblk_is_required() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let namespace = Namespace::new(&volume);
+    namespace.sh("mount --bind /dev/null /dev/loop-control; mkdir $D/at");
+    let refused = namespace.try_sh("$OUTRIDER mount -o fuseblk $D/volume $D/at");
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("-o fuseblk needs"));
+    assert_eq!(refused.status.code(), Some(1));
+    let (mount, warning) = mount_by(namespace.command(program()), &volume, "rw");
+    assert!(warning.unwrap().contains("a fuseblk mount failed: loop device"));
+    assert_eq!(namespace.sh("echo data > $D/at/file; findmnt -no FSTYPE $D/at"), "fuse.outrider");
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    let mut namespace = Namespace::new(&volume);
+    let (mut mount, _) = mount_by(namespace.command(program()), &volume, "fuseblk,nowitness");
+    namespace.holder.kill();
+    mount.process.signal(rustix::process::Signal::KILL);
+    assert!(!mount.process.end().success());
+    server.stop();
+}
