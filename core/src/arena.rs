@@ -10,17 +10,26 @@
 //! * A measuring arena hands out empty slices and counts; what it counted is exactly what carving a
 //!   region aligned to [`REGION_ALIGN`] uses.
 //! * Nothing carved is ever dropped: pools hold plain data, or are reset in place.
+//! * A [`LazyVec`] is not written before it grows. All of them lie at the end of the region, so a
+//!   platform with virtual memory pays only for the pages that are used.
 #![allow(unsafe_code)]
 
 use core::mem::{MaybeUninit, align_of, size_of, take};
+use core::ops::{Deref, DerefMut};
 
 /// Alignment a region must have for its measure to be exact: that of a block.
 pub const REGION_ALIGN: usize = align_of::<outrider_hal::Block>();
 
+/// Start and size of each [`LazyVec`] are multiples of this.
+const LAZY_ALIGN: usize = 16;
+
 /// A region being carved, or measured.
 pub struct Arena<'m> {
     rest: &'m mut [MaybeUninit<u8>],
-    bytes_used: usize,
+    /// Bytes taken from the start of the region.
+    bytes_eager: usize,
+    /// Bytes taken from its end.
+    bytes_lazy: usize,
     measuring: bool,
 }
 
@@ -43,19 +52,28 @@ impl<'m> Arena<'m> {
         if !region.as_ptr().addr().is_multiple_of(REGION_ALIGN) {
             return Err(ArenaFull);
         }
-        Ok(Arena { rest: region, bytes_used: 0, measuring: false })
+        Ok(Arena { rest: region, bytes_eager: 0, bytes_lazy: 0, measuring: false })
     }
 
     /// An arena without memory that only counts.
     #[must_use]
     pub fn measuring() -> Arena<'static> {
-        Arena { rest: &mut [], bytes_used: 0, measuring: true }
+        Arena { rest: &mut [], bytes_eager: 0, bytes_lazy: 0, measuring: true }
     }
 
     /// Bytes carved, or counted, so far, with the padding between pools.
     #[must_use]
     pub fn bytes_used(&self) -> usize {
-        self.bytes_used
+        match self.bytes_lazy {
+            0 => self.bytes_eager,
+            lazy => self.bytes_eager.next_multiple_of(LAZY_ALIGN).saturating_add(lazy),
+        }
+    }
+
+    /// The part of [`bytes_used`](Self::bytes_used) that carving writes: the start of the region.
+    #[must_use]
+    pub fn bytes_eager(&self) -> usize {
+        self.bytes_eager
     }
 
     /// Whether this arena only counts: its slices are empty whatever their length.
@@ -71,11 +89,11 @@ impl<'m> Arena<'m> {
         mut init: impl FnMut(u32) -> T,
     ) -> Result<&'m mut [T], ArenaFull> {
         const { assert!(align_of::<T>() <= REGION_ALIGN) };
-        let pad = self.bytes_used.next_multiple_of(align_of::<T>()) - self.bytes_used;
+        let pad = self.bytes_eager.next_multiple_of(align_of::<T>()) - self.bytes_eager;
         let bytes = size_of::<T>().checked_mul(len as usize).ok_or(ArenaFull)?;
         let want = pad.checked_add(bytes).ok_or(ArenaFull)?;
         if self.measuring {
-            self.bytes_used = self.bytes_used.checked_add(want).ok_or(ArenaFull)?;
+            self.bytes_eager = self.bytes_eager.checked_add(want).ok_or(ArenaFull)?;
             return Ok(&mut []);
         }
         let rest = take(&mut self.rest);
@@ -85,10 +103,10 @@ impl<'m> Arena<'m> {
         }
         let (head, tail) = rest.split_at_mut(want);
         self.rest = tail;
-        self.bytes_used += want;
+        self.bytes_eager += want;
         let items = head[pad..].as_mut_ptr().cast::<MaybeUninit<T>>();
         for index in 0..len {
-            // SAFETY: the region starts aligned to REGION_ALIGN and `bytes_used` counts from its
+            // SAFETY: the region starts aligned to REGION_ALIGN and `bytes_eager` counts from its
             // start, so `items` is aligned for T; it has room for `len` values inside
             // `head[pad..]`, which is borrowed exclusively for 'm and reachable from nowhere else.
             unsafe { (*items.add(index as usize)).write(init(index)) };
@@ -97,11 +115,81 @@ impl<'m> Arena<'m> {
         Ok(unsafe { core::slice::from_raw_parts_mut(items.cast::<T>(), len as usize) })
     }
 
+    /// Reserves room for `capacity` values without writing to it.
+    pub fn lazy<T>(&mut self, capacity: u32) -> Result<LazyVec<'m, T>, ArenaFull> {
+        const { assert!(align_of::<T>() <= LAZY_ALIGN && size_of::<T>() > 0) };
+        let bytes = size_of::<T>().checked_mul(capacity as usize).ok_or(ArenaFull)?;
+        let bytes = bytes.checked_next_multiple_of(LAZY_ALIGN).ok_or(ArenaFull)?;
+        let total = self.bytes_lazy.checked_add(bytes).ok_or(ArenaFull)?;
+        if self.measuring || bytes == 0 {
+            self.bytes_lazy = total;
+            return Ok(LazyVec { items: &mut [], len: 0 });
+        }
+        let excess = self.rest.as_ptr_range().end.addr() % LAZY_ALIGN;
+        let start = self.rest.len().checked_sub(excess).and_then(|end| end.checked_sub(bytes));
+        let start = start.ok_or(ArenaFull)?;
+        let (head, tail) = take(&mut self.rest).split_at_mut(start);
+        (self.rest, self.bytes_lazy) = (head, total);
+        // SAFETY: `tail` starts at a multiple of LAZY_ALIGN, which suffices for T, has room for
+        // `capacity` values, and is borrowed exclusively for 'm. `MaybeUninit` needs no contents.
+        let items =
+            unsafe { core::slice::from_raw_parts_mut(tail.as_mut_ptr().cast(), capacity as usize) };
+        Ok(LazyVec { items, len: 0 })
+    }
+
     /// Carves one value.
     pub fn one<T>(&mut self, value: T) -> Result<Option<&'m mut T>, ArenaFull> {
         let mut value = Some(value);
         let slice = self.slice(1, |_| value.take().expect("called once"))?;
         Ok(slice.first_mut())
+    }
+}
+
+/// A vector of fixed capacity whose memory is first written when it grows.
+pub struct LazyVec<'m, T> {
+    items: &'m mut [MaybeUninit<T>],
+    /// The first `len` items are initialised.
+    len: usize,
+}
+
+impl<T> LazyVec<'_, T> {
+    /// The most values that it can hold.
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.items.len()
+    }
+
+    /// Appends values made by `init` until there are at least `len`.
+    ///
+    /// # Panics
+    ///
+    /// If `len` exceeds the capacity.
+    pub fn grow_to(&mut self, len: usize, mut init: impl FnMut() -> T) {
+        while self.len < len {
+            self.items[self.len].write(init());
+            self.len += 1;
+        }
+    }
+
+    /// Forgets all values, without dropping them.
+    pub fn clear(&mut self) {
+        self.len = 0;
+    }
+}
+
+impl<T> Deref for LazyVec<'_, T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        // SAFETY: `grow_to` has initialised the first `len` items.
+        unsafe { core::slice::from_raw_parts(self.items.as_ptr().cast(), self.len) }
+    }
+}
+
+impl<T> DerefMut for LazyVec<'_, T> {
+    fn deref_mut(&mut self) -> &mut [T] {
+        // SAFETY: as in `deref`.
+        unsafe { core::slice::from_raw_parts_mut(self.items.as_mut_ptr().cast(), self.len) }
     }
 }
 
@@ -122,6 +210,13 @@ pub(crate) mod tests {
         &mut raw[pad..][..bytes]
     }
 
+    /// Measures what `carve` needs, and runs it over a region of that size.
+    pub(crate) fn carved<T>(carve: impl Fn(&mut Arena<'static>) -> Result<T, ArenaFull>) -> T {
+        let mut measure = Arena::measuring();
+        carve(&mut measure).unwrap();
+        carve(&mut Arena::new(region(measure.bytes_used())).unwrap()).unwrap()
+    }
+
     fn carve<'m>(arena: &mut Arena<'m>) -> Result<(&'m mut [u8], &'m mut [Block]), ArenaFull> {
         let bytes = arena.slice(5, |index| index as u8)?;
         arena.slice(3, u64::from)?;
@@ -139,6 +234,28 @@ pub(crate) mod tests {
         assert_eq!(blocks.len(), 2);
         assert_eq!(arena.bytes_used(), measure.bytes_used());
         assert!(arena.slice(1, |_| 0u8).is_err());
+    }
+
+    #[test]
+    fn lazy_vectors_are_measured_exactly_and_written_only_as_they_grow() {
+        let carve = |arena: &mut Arena<'static>| {
+            let first = arena.lazy::<u64>(101)?;
+            let eager = arena.slice(5, |_| 1u8)?;
+            Ok::<_, ArenaFull>((first, eager, arena.lazy::<u8>(3)?))
+        };
+        let mut measure = Arena::measuring();
+        carve(&mut measure).unwrap();
+        assert_eq!((measure.bytes_eager(), measure.bytes_used()), (5, 16 + 816 + 16));
+        assert!(carve(&mut Arena::new(region(measure.bytes_used() - 1)).unwrap()).is_err());
+        for extra in 0..20 {
+            let mut arena = Arena::new(region(measure.bytes_used() + extra)).unwrap();
+            let (mut first, eager, mut second) = carve(&mut arena).unwrap();
+            assert!(first.is_empty() && first.as_ptr().is_aligned());
+            first.grow_to(first.capacity(), || u64::MAX);
+            second.grow_to(3, || 2);
+            assert_eq!((&*first, &*eager), (&[u64::MAX; 101][..], &[1; 5][..]));
+            assert_eq!(*second, [2; 3]);
+        }
     }
 
     #[test]

@@ -33,16 +33,14 @@
 //!   by way of others who wait, is told so.
 //!
 //! `docs/internals/file-locks.md` says what follows for programs, and when something goes wrong.
-//!
-//! What this module deliberately doesn't know: sessions, leases, and how a kernel asks.
 
 pub mod client;
 pub mod server;
 
 mod message;
-mod queue;
-mod shelf;
+mod requests;
 mod table;
+mod waiters;
 
 pub use message::{Ask, Message, Tell, Unknown};
 
@@ -69,6 +67,16 @@ pub struct File {
     pub family: Family,
 }
 
+impl File {
+    const MIN: File = File { ino: Ino(0), family: Family::Whole };
+    const MAX: File = File { ino: Ino(u64::MAX), family: Family::Ranges };
+
+    /// Both sets of locks of an inode, in their order.
+    fn both(ino: Ino) -> [File; 2] {
+        [Family::Whole, Family::Ranges].map(|family| File { ino, family })
+    }
+}
+
 /// Who has a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
@@ -79,12 +87,22 @@ pub struct Owner {
 }
 
 /// What others may have at the same time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Shared locks.
     Shared,
     /// None.
     Exclusive,
+}
+
+impl Kind {
+    /// The kinds of other owners' locks that conflict with this one.
+    fn conflicts(self) -> &'static [Kind] {
+        match self {
+            Kind::Shared => &[Kind::Exclusive],
+            Kind::Exclusive => &[Kind::Shared, Kind::Exclusive],
+        }
+    }
 }
 
 /// Bytes of a file, from the first to the last.

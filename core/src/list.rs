@@ -79,6 +79,11 @@ impl List {
         (self.head != NONE).then_some(self.head)
     }
 
+    /// The last slot.
+    pub(crate) fn back(&self) -> Option<u32> {
+        (self.tail != NONE).then_some(self.tail)
+    }
+
     /// The slot behind this one, in whatever list that is.
     pub(crate) fn next<T: Linked>(slots: &[T], at: u32) -> Option<u32> {
         let next = slots[at as usize].link().next;
@@ -269,6 +274,7 @@ mod tests {
                     prop_assert_eq!(list.len() as usize, queue.len());
                     prop_assert_eq!(list.is_empty(), queue.is_empty());
                     prop_assert_eq!(list.front(), queue.front().copied());
+                    prop_assert_eq!(list.back(), queue.back().copied());
                 }
                 let listed = slots.iter().filter(|slot| slot.link.is_listed()).count();
                 prop_assert_eq!(listed, model[0].len() + model[1].len());

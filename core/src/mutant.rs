@@ -233,6 +233,22 @@ mutants! {
     GivenBackUnwritten,
     /// A leader decides about file locks before all mounts have said what they hold.
     FileLockInRecovery,
+    /// After a grant, the next waiter for the same bytes is not judged.
+    GrantWakesNoWaiter,
+    /// A waiter that leaves the queue does not wake those that were queued behind it.
+    CancelWakesNoWaiter,
+    /// A mount reports more file locks than the new leader has room for.
+    SmallLeaderOverfilled,
+    /// A mount goes on yielding files to a leader that has no room for their locks.
+    FullLeaderPestered,
+    /// One user may fill a whole table of a mount.
+    QuotaWithoutReserve,
+    /// Orphans that wait to be deleted keep their slots when the inode table is full.
+    OrphansFillInodeTable,
+    /// A request that waits for another host counts against the limit of active requests.
+    WaiterStaysActive,
+    /// A request that was woken for an inode does not wake the next one that waits for it.
+    BatonDropped,
     /// A mount doesn't tell a new leader which file locks its programs hold.
     FileLocksUnreported,
     /// A mount that yields a file doesn't say what its programs have locked of it.

@@ -76,7 +76,8 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
+    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES,
+    FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -128,6 +129,7 @@ impl Cluster {
                 | FEATURE_CARDS
                 | FEATURE_FILE_LOCKS
                 | FEATURE_HOLDERS
+                | FEATURE_LARGE_LOCK_TABLES
                 | FEATURE_LOAN_PURPOSE,
             features_required: 0,
             server: Incarnation([0; 16]),

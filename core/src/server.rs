@@ -79,6 +79,7 @@ pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::layout::QUORUM_BLKNO;
+use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
@@ -168,8 +169,12 @@ impl<'m> Server<'m> {
         };
         let blocks = VoterBlocks::carve(arena)?;
         let cluster = Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key));
+        let features = match limits.file_locks == crate::file_locks::server::Limits::LARGE {
+            true => cluster.features,
+            false => cluster.features & !FEATURE_LARGE_LOCK_TABLES,
+        };
         let sessions = ServerSessionsConfig {
-            cluster: Cluster { server: config.identity.incarnation, ..cluster },
+            cluster: Cluster { server: config.identity.incarnation, features, ..cluster },
             timing: config.net,
         };
         let job = RequestId { index: 0, generation: 0 };
@@ -285,7 +290,9 @@ impl<'m> Server<'m> {
             if self.step_locks(now) == More::Yes {
                 more[0] = More::Yes;
             }
-            self.step_file_locks();
+            if self.step_file_locks() == More::Yes {
+                more[0] = More::Yes;
+            }
         }
         // What was answered goes into the buffers.
         self.sessions.step(now);

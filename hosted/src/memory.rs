@@ -4,7 +4,7 @@
 //! Most of what a node does is to look things up here and there in a large region, so the system is
 //! asked for huge pages: with small ones it spends its time finding out where they are.
 
-use memmap2::{Advice, MmapMut};
+use memmap2::{Advice, MmapMut, MmapOptions};
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, lend};
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
@@ -24,6 +24,23 @@ const HUGE_PAGE: usize = 2 << 20;
 pub fn region(bytes: usize) -> io::Result<&'static mut [MaybeUninit<u8>]> {
     const { assert!(REGION_ALIGN <= PAGE_ALIGN) };
     zeroed(bytes).map(lend)
+}
+
+/// Maps the region that a measuring arena has counted. Its lazy part gets small pages and reserves
+/// no swap, so it costs only what is used of it.
+///
+/// # Errors
+///
+/// If there is not that much memory or address space.
+pub fn measured_region(measure: &Arena<'_>) -> io::Result<&'static mut [MaybeUninit<u8>]> {
+    let (bytes, eager) = (measure.bytes_used(), measure.bytes_eager());
+    let whole = bytes.max(1).checked_next_multiple_of(HUGE_PAGE).ok_or(ErrorKind::OutOfMemory)?;
+    let map = MmapOptions::new().len(whole).no_reserve_swap().map_anon()?;
+    let huge = eager - eager % HUGE_PAGE;
+    // A kernel without huge pages refuses both, and needs neither.
+    let _ = map.advise_range(Advice::HugePage, 0, huge);
+    let _ = map.advise_range(Advice::NoHugePage, huge, whole - huge);
+    Ok(lend(&mut Box::leak(Box::new(map))[..bytes]))
 }
 
 /// Buys so many bytes that are zero, aligned to a page.

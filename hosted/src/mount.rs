@@ -12,13 +12,13 @@
 //!
 //! # Invariants
 //!
-//! * Some thread always reads requests: one that finds no free slot in the core, or no memory,
+//! * Some thread always reads requests: one that finds no free slot in the core for its user
 //!   waits in a queue, and nothing but memory and a lock held for microseconds stands between a
 //!   request and the core. Only who leaves another thread reading waits for the device itself, for
 //!   what its own request reads: that spares two switches of threads.
 //! * What waits in the queue is bounded by the kernel: each request stands for a process that waits
 //!   for it, or is one of the background requests whose number was agreed on.
-//! * Memory lent to the core is bought at start. Data of a write stay where the kernel put them.
+//! * Lending memory to the core never waits. Data of a write stay where the kernel put them.
 //! * Data are moved outside the core's lock. The core hears of it after the last byte, or, of most
 //!   writes, when they are taken: see [`behind`](crate::behind).
 //! * Every request is answered once, and its memory is back before that.
@@ -52,6 +52,7 @@ mod failed_writes;
 mod front_end;
 mod interrupts;
 mod latency;
+mod limit_log;
 mod memory;
 mod movers;
 mod options;
@@ -64,6 +65,7 @@ pub use self::core::{Core, CoreHandle};
 pub use data::DataDevice;
 pub use front_end::FrontEnd;
 pub use latency::{RANGES, range_end};
+pub use limit_log::LimitLog;
 pub use memory::Piece;
 pub use movers::Leave;
 pub use options::{MountOptions, NoServer, OptionError, metrics_address};

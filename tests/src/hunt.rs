@@ -224,6 +224,21 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::WriteWithoutLook => {
             (None, Told::Core("voters_that_do_not_look_would_write_into_what_replaced_the_volume"))
         }
+        Mutant::GrantWakesNoWaiter
+        | Mutant::CancelWakesNoWaiter
+        | Mutant::SmallLeaderOverfilled
+        | Mutant::FullLeaderPestered => {
+            (None, Told::Core("mutants_of_file_lock_limits_are_caught"))
+        }
+        Mutant::QuotaWithoutReserve => {
+            (None, Told::Core("each_user_leaves_a_reserve_for_other_users_and_for_root"))
+        }
+        Mutant::OrphansFillInodeTable => {
+            (None, Told::Core("backlog_of_orphans_does_not_fail_lookups"))
+        }
+        Mutant::WaiterStaysActive | Mutant::BatonDropped => {
+            (None, Told::Core("mutants_of_waiting_requests_are_caught"))
+        }
         Mutant::FileLockInRecovery
         | Mutant::FileLocksUnreported
         | Mutant::FileLocksLostInYield

@@ -30,6 +30,7 @@ mod health;
 mod host_locks;
 mod journals;
 mod json;
+mod limits;
 mod metrics;
 mod mistakes;
 mod mount_front_end;

@@ -294,6 +294,9 @@ fn log(event: ServerEvent) {
         ServerEvent::JournalDamaged(client) => {
             warning!("the journal of client {} is damaged: its last syncs are lost", client.0);
         }
+        ServerEvent::FileLocksOverflow(client) => {
+            warning!("evicting client {}: the limit of 4096 file locks is reached", client.0);
+        }
         ServerEvent::Namesakes(one, other) => {
             warning!("clients {} and {} have one machine-id", one.0, other.0);
         }

@@ -80,6 +80,7 @@ use crate::format::key::{Key, NameSecret};
 use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
+use crate::quota::LimitReached;
 use changes::Changes;
 use heapless::Vec;
 use last_reads::LastReads;
@@ -104,9 +105,9 @@ const FILLS_PER_RUN: u32 = 4;
 /// How much a mount keeps of what its kernel uses.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Inodes looked up, open, or being worked on.
+    /// Inodes that are looked up or being worked on, beside the open ones.
     pub inodes: u32,
-    /// Open files and directories.
+    /// Open files and directories, which users share by a [`Quota`](crate::quota::Quota).
     pub handles: u32,
 }
 
@@ -278,6 +279,8 @@ pub struct Task {
     busy: Option<(Ino, bool)>,
     /// The inode from which it waits to exclude others.
     turn: Option<Ino>,
+    /// See [`poll_released`](Self::poll_released). One run releases at most three.
+    released: Vec<Ino, 3>,
     /// Whether something was changed: then it goes on.
     changed: bool,
     /// The size that was asked for is set; what is behind it has still to be removed.
@@ -338,6 +341,7 @@ impl Task {
             waits: None,
             busy: None,
             turn: None,
+            released: Vec::new(),
             changed: false,
             resized: false,
             guess: None,
@@ -364,6 +368,19 @@ impl Task {
     /// Records that the kernel repeats this call if it fails with [`OpError::Stale`].
     pub fn mark_first_attempt(&mut self) {
         self.may_be_retry = false;
+    }
+
+    /// An inode that the task has stopped excluding others from, so that those in [`Wait::Busy`]
+    /// may go on. To be called after each run, until there is none.
+    pub fn poll_released(&mut self) -> Option<Ino> {
+        self.released.pop()
+    }
+
+    fn note_released(&mut self, ino: Ino) {
+        if !self.released.contains(&ino) {
+            // It is full only for a driver that never asks, and runs all waiters instead.
+            let _ = self.released.push(ino);
+        }
     }
 
     /// The transfer, or the zeroing, has ended.
@@ -516,17 +533,33 @@ impl<'m> Fs<'m> {
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
         task.waits = None;
-        self.give_up_turn(task);
+        self.give_up_turn(task).into_iter().for_each(|ino| task.note_released(ino));
         if let Some((ino, exclusive)) = task.busy.take() {
+            task.note_released(ino);
             self.table.unclaim(ino, exclusive);
             self.last_reads.remove(cx.op);
         }
     }
 
-    fn give_up_turn(&mut self, task: &mut Task) {
-        if let Some(ino) = task.turn.take() {
-            self.table.give_up_turn(ino);
-        }
+    fn give_up_turn(&mut self, task: &mut Task) -> Option<Ino> {
+        task.turn.take().inspect(|ino| self.table.give_up_turn(*ino))
+    }
+
+    /// Whether some task excludes others from the inode.
+    #[must_use]
+    pub fn is_claimed(&self, ino: Ino) -> bool {
+        self.table.is_claimed(ino)
+    }
+
+    /// The user who opened a handle.
+    #[must_use]
+    pub fn opener(&self, handle: Handle) -> Option<u32> {
+        self.table.user(handle)
+    }
+
+    /// A limit that was reached since the last call.
+    pub fn poll_limit(&mut self) -> Option<LimitReached> {
+        self.table.poll_limit()
     }
 
     /// An inode without names that this mount has used, and doesn't any more. It is to be deleted

@@ -45,14 +45,15 @@ use super::reader::Reader;
 use super::transaction::{Durable, NotNow, Transactions};
 use crate::arena::Arena;
 use crate::file_locks::client::FileLockClient;
-use crate::format::CommitNo;
 use crate::format::key::NameSecret;
 use crate::format::wire::Kind;
 use crate::format::wire::message::ClientRequest;
+use crate::format::{CommitNo, Ino};
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 use crate::node::{Action, Event, More, Node};
+use crate::quota::LimitReached;
 use beliefs::TurnedBack;
 use card::Introduction;
 use core::time::Duration;
@@ -251,7 +252,7 @@ impl<'m> Mount<'m> {
             company: Company::default(),
             flushes: Flushes::default(),
             loans,
-            slots: Slots::carve(arena, limits.requests, limits.deletions)?,
+            slots: Slots::carve(arena, limits)?,
             zeroing: Zeroing::carve(arena, limits.zeroings, TAG_ZEROING)?,
             compactor: Compactor::carve(arena, &limits.compact(config.read_only), volume)?,
             compact_at: Instant(0),
@@ -275,9 +276,9 @@ impl<'m> Mount<'m> {
         })
     }
 
-    /// Takes a request. Gives it back when all slots are taken, which ends with an answer, or when
-    /// the mount has ended or is about to: see [`state`](Self::state). It is worked on in the next
-    /// [`step`](Node::step).
+    /// Takes a request. Gives it back when its user has no slot left, until another is answered, or
+    /// when the mount has ended or is about to: see [`state`](Self::state). It is worked on in the
+    /// next [`step`](Node::step).
     #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
     pub fn submit(
         &mut self,
@@ -352,6 +353,12 @@ impl<'m> Mount<'m> {
             }
         };
         Some((id, answer))
+    }
+
+    /// A limit that programs have reached since the last call, for the log.
+    pub fn poll_limit(&mut self) -> Option<LimitReached> {
+        let reached = self.slots.poll_limit().or_else(|| self.fs.poll_limit());
+        reached.or_else(|| self.file_locks.poll_limit())
     }
 
     /// The platform has done what an answer asked for, or wants the request to end. Of a request
@@ -436,7 +443,7 @@ impl<'m> Mount<'m> {
         self.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
         let mut more = More::No;
         for _ in 0..RUNS_PER_STEP {
-            let Some(at) = self.slots.oldest_ready() else { break };
+            let Some(at) = self.slots.start_oldest_ready() else { break };
             self.run(now, at);
             more = More::Yes;
         }
@@ -460,6 +467,7 @@ impl<'m> Mount<'m> {
             return self.finish(at, Err(OpError::ReadOnly));
         }
         let step = self.fs.run(&mut cx, &mut body.task, &mut body.request);
+        self.wake_busy(at, if let Step::Wait(Wait::Busy(ino)) = step { Some(ino) } else { None });
         match step {
             Step::Done(result) => {
                 self.slots.body(at).valid = self.valid(now, at, &result);
@@ -472,9 +480,27 @@ impl<'m> Mount<'m> {
             Step::Transfer(transfer) => self.say(at, Say::Transfer(transfer)),
             Step::Ask(question) => self.say(at, Say::Ask(question)),
             Step::Zero(extent) => {
-                body.zero = Some(extent);
+                self.slots.body(at).zero = Some(extent);
                 self.slots.stand(at, Stage::Parked(Park::Zeroing));
             }
+        }
+    }
+
+    /// Wakes waiters for inodes after an operation has run or was given up; `blocked_on` is the
+    /// inode that it now waits for.
+    ///
+    /// Releasing an inode wakes only the oldest waiter, which passes a baton to the next when it
+    /// has run. The baton stops at a waiter that is blocked by a claim, whose release starts a new
+    /// one. So a release costs no more runs than there are operations that can go on.
+    fn wake_busy(&mut self, at: usize, blocked_on: Option<Ino>) {
+        while let Some(ino) = self.slots.body(at).task.poll_released() {
+            self.slots.wake_busy(ino, 0);
+        }
+        if let Some((ino, age)) = self.slots.take_baton(at)
+            && !(blocked_on == Some(ino) && self.fs.is_claimed(ino))
+            && !is_active(Mutant::BatonDropped)
+        {
+            self.slots.wake_busy(ino, age);
         }
     }
 
@@ -486,7 +512,7 @@ impl<'m> Mount<'m> {
     /// An operation is over, and holds nothing any more.
     fn finish(&mut self, at: usize, result: Result<op::Reply, OpError>) {
         self.note_repeated(at);
-        self.slots.wake(|park| *park == Park::Busy);
+        self.wake_busy(at, None);
         match self.slots.body(at).deletes {
             None => self.say(at, Say::Done(result)),
             // If it has failed, it will be found lying about.
@@ -501,17 +527,13 @@ impl<'m> Mount<'m> {
         let park = match wait {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
-            Wait::Synced { data_only } => {
-                // A write that is to be durable has let go of its file.
-                self.slots.wake(|park| *park == Park::Busy);
-                Park::Synced { data_only }
-            }
+            Wait::Synced { data_only } => Park::Synced { data_only },
             Wait::Snapshot => Park::Snapshot,
             Wait::Lock(_) => {
                 self.slots.body(at).has_awaited_lock = true;
                 Park::Lock
             }
-            Wait::Busy(_) => Park::Busy,
+            Wait::Busy(ino) => return self.slots.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,
             Wait::Space(_) => unreachable!("it has its own way"),
@@ -523,9 +545,7 @@ impl<'m> Mount<'m> {
     fn step_ready(&mut self, now: Instant) {
         while let Some((op, result)) = self.locks.poll_ready() {
             let at = op.0 as usize;
-            if at >= self.slots.count() as usize
-                || !matches!(self.slots.stage(at), Stage::Parked(Park::Lock))
-            {
+            if !matches!(self.slots.stage(at), Stage::Parked(Park::Lock)) {
                 continue;
             }
             match result {

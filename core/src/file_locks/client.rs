@@ -1,38 +1,40 @@
-//! A mount's part: what its programs hold, want, and have given up.
+//! A mount's part of file locks: what its programs hold, request and release.
 //!
 //! ```text
 //!   begin -> new -- the mount decides alone ------------------------> over -> poll_answer
 //!             |                                                        ^
-//!             +--> sent --> parked (the leader has it wait) -----------+
-//!             ^     |
-//!             +-----+ the mount decides alone after all, another leader has come, or a
-//!                     refusal is doubted
+//!             +--> unsent --> sent --> parked (waits at the leader) ---+
+//!             ^                |
+//!             +----------------+ the mount decides alone after all, another leader has come,
+//!                                or a refusal is retried
 //! ```
 //!
 //! # Invariants
 //!
-//! * What programs hold here the leader knows, or leaves to this mount. It may take some for held
-//!   that isn't any more, never the other way round.
-//! * What a program gives up it doesn't have any more, whoever can be reached. A new leader never
-//!   hears of it.
-//! * Nothing is decided here but in [`step`](FileLockClient::step): who calls it has the lease.
+//! * The leader knows each lock that programs hold here, or leaves its file to this mount. It may
+//!   take a lock for held that has been released, never the other way round.
+//! * An unlock takes effect here at once, whether or not the leader can be reached. A new leader
+//!   never hears of the lock.
+//! * Locks are granted only in [`step`](FileLockClient::step), whose caller has the lease.
 //! * There is room for whatever the leader grants: a request that might find none is refused before
-//!   it is sent. Giving up all that somebody has of a file always finds room.
-//! * A lock of a whole file that isn't waited for is refused only when the leader has refused it
-//!   twice, [`DOUBT`] apart. Linux tells a mount that an open file is gone after close(2) has
-//!   returned, so the end of what is in the way may still be on its way.
-//!
-//! What this module deliberately doesn't know: leases, sessions, and what a kernel asks.
+//!   it is sent. Releasing all of an owner's locks of a file always finds room.
+//! * A mount with more locks than a new leader is sure to have room for reports none of them. That
+//!   leader stays in recovery and grants nothing, so the locks still exclude other hosts.
+//! * A non-blocking flock is refused only when the leader has refused it twice, [`DOUBT`] apart.
+//!   Linux tells a mount that an open file is gone after close(2) has returned, so the release of
+//!   the conflicting lock may still be in flight.
 
 use super::message::{Ask, Message, Tell};
-use super::queue::Queue;
-use super::shelf::{OfInode, Shelf};
-use super::table::Table;
+use super::requests::{Next, Request, Requests, Stage};
+use super::table::MountTable;
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
+use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
+use crate::quota::{Limit, LimitLog, LimitReached, Quota};
+use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -55,22 +57,56 @@ pub struct Closing {
 /// Messages for the leader.
 pub type Batch = Vec<Message<Ask>, FILE_LOCKS_MAX>;
 
-/// How much a mount keeps.
+/// What the programs of a mount may have at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quotas {
+    /// Locks that are held or requested.
+    pub locks: Quota,
+    /// Blocking requests and tests that are not answered yet.
+    pub waiters: Quota,
+}
+
+/// The sizes of a mount's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Locks that its programs hold or want.
-    pub locks: u32,
+    /// Under a leader with [`Tables::Large`].
+    pub large: Quotas,
+    /// Under any other leader. Not above `large`.
+    pub small: Quotas,
     /// Files about which it decides alone.
     pub files: u32,
 }
 
 impl Limits {
-    /// What a leader has room for, if not all mounts use all of theirs.
-    pub const STANDARD: Limits = Limits { locks: 2048, files: 512 };
+    /// What fits into a leader with small tables, whichever leader there is.
+    pub const SMALL: Limits = {
+        let small = Quotas { locks: Quota { total: 2560 }, waiters: Quota { total: 1024 } };
+        Limits { large: small, small, files: 512 }
+    };
+
+    /// For a hosted mount: 2^17 locks and 2^14 waiters for one user.
+    pub const LARGE: Limits = Limits {
+        large: Quotas { locks: Quota { total: 5 << 15 }, waiters: Quota { total: 5 << 12 } },
+        ..Limits::SMALL
+    };
 }
 
-/// Places that are left for what gives something up, and for answers.
+/// The file lock tables of a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tables {
+    /// It does not support file locks.
+    None,
+    /// [`server::Limits::SMALL`](super::server::Limits::SMALL).
+    Small,
+    /// [`server::Limits::LARGE`](super::server::Limits::LARGE).
+    Large,
+}
+
+/// Requests admitted beyond the limit of locks: unlocks, and refusals that are not delivered yet.
 const SPARE: u32 = 64;
+
+/// The mount chooses the file to yield among this many that it has had longest.
+const YIELD_CANDIDATES: usize = 8;
 
 /// There is no place for the request. Answers that are taken make some.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,181 +151,173 @@ pub enum Outcome {
     Lost,
 }
 
-/// Where a request is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    New,
-    Sent,
-    Parked,
-    Cancelling,
-    /// Refused once; when it is asked again, once the time was looked at.
-    Doubted(Option<Instant>),
-    Over(Outcome),
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Asked {
-    /// Who waits for the answer.
-    id: Option<AskId>,
-    number: u64,
-    want: Want,
-    lock: FileLock,
-    stage: Stage,
-    is_cancelled: bool,
-    /// The leader has refused it before.
-    was_refused: bool,
-    /// It was tried without waiting, and what its owner had until then is to go.
-    lets_go: bool,
-    /// The leader has no room for the file's locks.
-    is_crowded: bool,
-    /// Others may share what its owner had alone, for all that is known. So if it fails, that is no
-    /// longer as it was.
-    is_weakened: bool,
-}
-
-impl Asked {
-    /// Whether the leader is asked again if it refuses.
-    fn doubts(&self) -> bool {
-        (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
-            && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
-    }
-
-    /// The lock that a program is in a call for, and may still get.
-    fn wanted(&self) -> Option<FileLock> {
-        let is_open = self.id.is_some() && !matches!(self.stage, Stage::Over(_));
-        (is_open && matches!(self.want, Want::Try | Want::Wait)).then_some(self.lock)
-    }
-
-    /// How it ends.
-    fn ends(&self, outcome: Outcome) -> Stage {
-        match (outcome, self.is_weakened) {
-            (Outcome::Done, _) | (_, false) => Stage::Over(outcome),
-            (_, true) => Stage::Over(Outcome::Lost),
-        }
-    }
-}
-
 /// A file about which the mount decides alone.
 #[derive(Debug, Clone, Copy)]
 struct Alone {
     file: File,
+    /// The number of the latest request when the mount got it.
+    since: u64,
     is_yielding: bool,
-    told: bool,
+    is_reported: bool,
 }
 
-impl OfInode for Alone {
-    fn ino(&self) -> Ino {
-        self.file.ino
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AloneKey {
+    File(File),
+    /// Whether it is being yielded, and since when the mount has it.
+    Age(bool, u64),
+    Unreported,
+}
+
+impl Record for Alone {
+    type Key = AloneKey;
+
+    fn index_of(key: &AloneKey) -> usize {
+        match key {
+            AloneKey::File(_) => 0,
+            AloneKey::Age(..) => 1,
+            AloneKey::Unreported => 2,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<AloneKey> {
+        match index {
+            0 => Some(AloneKey::File(self.file)),
+            1 => Some(AloneKey::Age(self.is_yielding, self.since)),
+            _ => (!self.is_reported).then_some(AloneKey::Unreported),
+        }
     }
 }
 
-/// What a decision means for requests that were passed over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Passed {
-    Nothing,
-    /// Some of them may get on now.
-    More,
-}
+const KEPT: RangeInclusive<AloneKey> = AloneKey::Age(false, 0)..=AloneKey::Age(false, u64::MAX);
+const YIELDING: RangeInclusive<AloneKey> = AloneKey::Age(true, 0)..=AloneKey::Age(true, u64::MAX);
 
-/// What stands between a mount and its leader.
+/// The state of the conversation with the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leader {
     /// None has welcomed the mount yet.
     None,
-    /// It knows no file locks: the mount decides, for the programs of its host.
+    /// It does not support file locks: the mount decides, for the programs of its host.
     Old,
-    /// It has still to hear what is held.
+    /// It may have no room for the mount's locks, and has been told nothing.
+    TooSmall,
+    /// The mount is reporting its locks.
     Hears,
-    /// It knows.
+    /// It knows them.
     Knows,
 }
 
 /// The file locks of a mount.
 pub struct FileLockClient<'m> {
     limits: Limits,
+    /// The quotas under the present leader.
+    quotas: Quotas,
     leader: Leader,
-    held: Table<'m>,
-    alone: Shelf<'m, Alone>,
-    /// Files about which it still decides, and is to yield.
-    yields: u32,
-    asked: Queue<'m, Asked>,
-    number: u64,
+    /// The leader had no room for the last file that was yielded. Until a program asks again, no
+    /// file with locks is yielded just to make room.
+    is_leader_full: bool,
+    held: MountTable<'m>,
+    alone: Indexed<'m, Alone, 3>,
+    requests: Requests<'m>,
+    reached: LimitLog,
 }
 
 impl<'m> FileLockClient<'m> {
-    /// Carves one.
+    /// Reserves the tables.
     pub fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<FileLockClient<'m>, ArenaFull> {
-        let none = Asked {
-            id: None,
-            number: 0,
-            want: Want::Test,
-            lock: FileLock::NONE,
-            stage: Stage::New,
-            is_cancelled: false,
-            was_refused: false,
-            lets_go: false,
-            is_crowded: false,
-            is_weakened: false,
-        };
+        let locks = limits.large.locks.total;
         Ok(FileLockClient {
             limits: *limits,
+            quotas: limits.small,
             leader: Leader::None,
-            // Each lock that is granted, and each part that is given up, may cut one in two.
-            held: Table::carve(arena, 3 * limits.locks)?,
-            alone: Shelf::carve(arena, limits.files + 2 * FILE_LOCKS_MAX as u32)?,
-            yields: 0,
-            asked: Queue::carve(arena, 2 * limits.locks + SPARE, none)?,
-            number: 0,
+            is_leader_full: false,
+            // Each admitted request may add a lock and cut another in two.
+            held: MountTable::carve(arena, 3 * locks)?,
+            alone: Indexed::carve(arena, limits.files + 2 * FILE_LOCKS_MAX as u32)?,
+            // Beside those that `has_place` admits, each held lock may turn into an unlock.
+            requests: Requests::carve(arena, locks + SPARE + 3 * locks)?,
+            reached: LimitLog::default(),
         })
     }
 
-    /// A program asks. The lock's owner is one of this mount.
-    pub fn begin(&mut self, id: AskId, want: Want, lock: &FileLock) -> Result<(), NoPlace> {
-        let is_full = self.held.len() + self.asked.len() as u32 >= self.limits.locks;
-        let stage = match want {
-            Want::Try | Want::Wait if is_full => Stage::Over(Outcome::NoLocks),
-            // It would leave more than there was.
-            Want::Give if is_full && self.cuts(lock) => Stage::Over(Outcome::NoLocks),
-            Want::Give => {
-                self.give(lock);
-                Stage::New
-            }
-            Want::Try | Want::Wait | Want::Test => Stage::New,
-        };
-        self.ask(Some(id), want, lock, stage)
-    }
-
-    fn ask(
+    /// Takes a request of a program. It counts against the quotas of `user`.
+    pub fn begin(
         &mut self,
-        id: Option<AskId>,
+        id: AskId,
+        user: u32,
         want: Want,
         lock: &FileLock,
-        stage: Stage,
     ) -> Result<(), NoPlace> {
-        self.number += 1;
-        let asked = Asked {
-            id,
-            number: self.number,
-            want,
-            lock: FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock },
-            stage,
-            is_cancelled: false,
-            was_refused: false,
-            lets_go: false,
-            is_crowded: false,
-            is_weakened: false,
+        let lock = FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock };
+        if !self.has_place() {
+            let max = self.quotas.locks.total;
+            self.reached.note(LimitReached { limit: Limit::FileLocks, user: None, max });
+            return Err(NoPlace);
+        }
+        let stage = match self.admit(user, want, &lock) {
+            Ok(()) => Stage::New,
+            Err(reached) => {
+                self.reached.note(reached);
+                Stage::Over(Outcome::NoLocks)
+            }
         };
-        if self.asked.push(asked) { Ok(()) } else { Err(NoPlace) }
+        if (want, stage) == (Want::Give, Stage::New) {
+            self.give(&lock);
+        }
+        self.requests.push(Some(id), user, want, lock, stage);
+        Ok(())
     }
 
+    fn has_place(&self) -> bool {
+        self.requests.len() < self.limits.large.locks.total + SPARE
+    }
+
+    /// Checks a request against the quotas.
+    fn admit(&self, user: u32, want: Want, lock: &FileLock) -> Result<(), LimitReached> {
+        let (adds_lock, may_wait) = match want {
+            Want::Try => (true, false),
+            Want::Wait => (true, true),
+            Want::Test => (false, true),
+            Want::Give => (self.cuts(lock), false),
+        };
+        let (Quotas { locks, waiters }, requests) = (self.quotas, &self.requests);
+        if adds_lock {
+            let of_user = || self.held.of_user(user) + requests.of_user(user);
+            locks.check(Limit::FileLocks, user, self.held.len() + requests.len(), of_user)?;
+        }
+        if may_wait {
+            let of_user = || requests.waiters(Some(user));
+            waiters.check(Limit::FileLockWaiters, user, requests.waiters(None), of_user)?;
+        }
+        Ok(())
+    }
+
+    /// Whether unlocking these bytes would cut a lock in two.
     fn cuts(&self, lock: &FileLock) -> bool {
-        let mut owned = self.held.of(lock.file).filter(|held| held.owner == lock.owner);
-        owned.any(|held| held.span.first < lock.span.first && held.span.last > lock.span.last)
+        let held = self.held.owned(lock.file, lock.owner, lock.span).next();
+        held.is_some_and(|it| it.span.first < lock.span.first && it.span.last > lock.span.last)
     }
 
     fn give(&mut self, lock: &FileLock) {
         let given = self.held.give(lock);
         assert!(given.is_ok(), "there is room for what is cut in two");
+        self.wake_local_waiters(lock.file);
+    }
+
+    /// Without a leader to wait at, blocked requests are tried again after each change of a file.
+    fn wake_local_waiters(&mut self, file: File) {
+        if self.leader == Leader::Old {
+            self.reconsider(file);
+        }
+    }
+
+    /// Has the next step look at the unsent requests for a file again.
+    fn reconsider(&mut self, file: File) {
+        self.requests.update_file(file, |request| {
+            if request.stage == Stage::Unsent {
+                request.stage = Stage::New;
+            }
+        });
     }
 
     /// A process has closed some descriptor of a file: its locks of ranges of it are gone.
@@ -302,7 +330,7 @@ impl<'m> FileLockClient<'m> {
     /// mount decides alone.
     #[must_use]
     pub fn closing(&self, ino: Ino) -> Option<Closing> {
-        let closing = Closing { ino, number: self.number };
+        let closing = Closing { ino, number: self.requests.last_number() };
         (!self.is_heard(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
     }
 
@@ -313,219 +341,253 @@ impl<'m> FileLockClient<'m> {
     }
 
     fn is_heard(&self, Closing { ino, number }: Closing) -> bool {
-        !self.asked.iter().any(|asked| {
-            (asked.want, asked.lock.file) == (Want::Give, File { ino, family: Family::Ranges })
-                && asked.number <= number
-                && !matches!(asked.stage, Stage::Over(_))
-        })
+        !self.requests.has_unlock(ino, number)
     }
 
-    /// An open file is gone, and what was locked through it.
+    /// An open file is gone, and with it the locks that were taken through it.
+    ///
+    /// The kernel may report that long after the owner has closed the file. Locks that the owner
+    /// has taken through another open file since then stay.
     pub fn release(&mut self, ino: Ino, handle: u64) {
         if is_active(Mutant::FileLockOutlivesOwner) {
             return;
         }
-        for family in [Family::Whole, Family::Ranges] {
-            let file = File { ino, family };
-            loop {
-                let found = self.held.of(file).find(|held| held.handle == handle);
-                let Some(held) = found.copied() else { break };
-                self.release_lock(&held);
+        let is_later =
+            |other: &FileLock| other.handle != handle && !is_active(Mutant::ReleaseEndsLaterLocks);
+        // The last owner that was found to have later locks, to spare a search for each of its own.
+        let mut keeper = None;
+        while let Some(lock) = self.held.first_of_handle(ino, handle) {
+            let FileLock { file, owner, span, .. } = lock;
+            let wanted = || {
+                let open = self.requests.open_like(&lock);
+                open.filter(|request| request.is_wanted() && is_later(&request.lock))
+            };
+            let heir = wanted().find(|request| request.lock.span.touches(span)).copied();
+            if let Some(heir) = heir {
+                // The leader may have merged the two by now.
+                let lock = FileLock { handle: heir.lock.handle, ..lock };
+                assert!(self.held.take(&lock, heir.user).is_ok(), "it takes its own place");
+            } else if keeper == Some((file, owner))
+                || wanted().next().is_some()
+                || self.held.owned(file, owner, Span::ALL).any(is_later)
+            {
+                keeper = Some((file, owner));
+                self.give_unasked(&lock);
+            } else {
+                self.end(file, owner);
             }
         }
     }
 
-    /// The open file of a lock is gone. That may be said long after its owner has closed it, and
-    /// what he has locked through another since stays his.
-    fn release_lock(&mut self, lock: &FileLock) {
-        let is_later = |other: &FileLock| {
-            (other.file, other.owner) == (lock.file, lock.owner)
-                && other.handle != lock.handle
-                && !is_active(Mutant::ReleaseEndsLaterLocks)
-        };
-        let wanted = || self.asked.iter().filter_map(Asked::wanted).filter(is_later);
-        if let Some(heir) = wanted().find(|wanted| wanted.span.touches(lock.span)) {
-            // The leader may have made one lock of the two by now.
-            let taken = self.held.take(&FileLock { handle: heir.handle, ..*lock });
-            assert!(taken.is_ok(), "it takes its own place");
-        } else if wanted().next().is_some() || self.held.of(lock.file).any(is_later) {
-            self.give_unasked(lock);
-        } else {
-            self.end(lock.file, lock.owner);
-        }
-    }
-
-    /// An owner has no locks of a file any more.
+    /// Releases all locks of an owner on a file.
     fn end(&mut self, file: File, owner: Owner) {
         if self.held.has(file, owner, Span::ALL) {
             self.give_unasked(&FileLock { file, owner, span: Span::ALL, ..FileLock::NONE });
         }
     }
 
-    /// Gives up whole locks, at least one, for a program that expects no answer.
+    /// Releases whole locks, at least one, for a program that expects no answer.
     fn give_unasked(&mut self, lock: &FileLock) {
         self.give(lock);
         if !self.decides(lock.file) {
-            let asked = self.ask(None, Want::Give, lock, Stage::New);
-            assert!(asked.is_ok(), "a lock less makes room for a request more");
+            self.requests.push(None, 0, Want::Give, *lock, Stage::New);
         }
     }
 
-    /// Nobody waits any more for this answer, which comes soon all the same. Without a connection
-    /// to the leader it comes at once.
+    /// A signal has interrupted a call. Its answer comes soon; without a connection to the leader,
+    /// or after a second signal, at once.
     pub fn cancel(&mut self, id: AskId, is_up: bool) {
-        let Some(at) = self.asked.iter().position(|asked| asked.id == Some(id)) else { return };
-        let asked = &mut self.asked[at];
-        // Who is told of a second one is in a hurry.
-        let is_urgent = core::mem::replace(&mut asked.is_cancelled, true);
-        match asked.stage {
-            _ if !is_up || is_urgent => self.excuse(at),
-            Stage::New if asked.want != Want::Give => {
-                asked.stage = asked.ends(Outcome::Interrupted);
+        let Some(slot) = self.requests.of_call(id) else { return };
+        let Request { want, stage, is_cancelled, .. } = self.requests[slot];
+        self.requests.update(slot, |request| request.is_cancelled = true);
+        match stage {
+            _ if !is_up || is_cancelled => self.excuse(slot),
+            Stage::New | Stage::Unsent if want != Want::Give => {
+                self.requests.end(slot, Outcome::Interrupted);
             }
-            Stage::Doubted(_) => asked.stage = asked.ends(Outcome::Refused),
-            Stage::New | Stage::Sent | Stage::Parked | Stage::Cancelling | Stage::Over(_) => {}
+            Stage::Doubted(_) => self.requests.end(slot, Outcome::Refused),
+            Stage::New
+            | Stage::Unsent
+            | Stage::Sent
+            | Stage::Parked
+            | Stage::Cancelling
+            | Stage::Over(_) => {}
         }
     }
 
-    /// Answers who waits for a request, whatever comes of it.
-    fn excuse(&mut self, at: usize) {
-        self.weaken(at);
-        let Asked { id, want, lock, stage, .. } = self.asked[at];
-        let over = self.asked[at].ends(Outcome::Interrupted);
-        let is_known = matches!(stage, Stage::Sent | Stage::Parked | Stage::Cancelling);
-        if !is_known && want != Want::Give || matches!(stage, Stage::Over(_)) {
-            self.asked[at].stage = over;
-        } else if id.is_some() && self.ask(id, want, &lock, over).is_ok() {
-            // The leader has still to hear of it, or will say something.
-            self.asked[at].id = None;
+    /// Answers a call now, whatever becomes of its request.
+    fn excuse(&mut self, slot: u32) {
+        self.weaken(slot);
+        let Request { id, user, want, lock, stage, .. } = self.requests[slot];
+        let over = self.requests[slot].ends(Outcome::Interrupted);
+        if !stage.is_at_leader() && want != Want::Give || matches!(stage, Stage::Over(_)) {
+            self.requests.set_stage(slot, over);
+        } else if id.is_some() && self.has_place() {
+            // The request itself stays: the leader has yet to hear of it, or to answer it.
+            self.requests.update(slot, |request| request.id = None);
+            self.requests.push(id, user, want, lock, over);
         }
     }
 
-    /// Nobody will say what has come of a request. If it was to share what its owner had alone,
-    /// others may have some of it by now.
-    fn weaken(&mut self, at: usize) {
-        let Asked { want, lock, stage, .. } = self.asked[at];
-        let is_open = matches!(stage, Stage::Sent | Stage::Parked | Stage::Cancelling);
-        if !is_open || !matches!(want, Want::Try | Want::Wait) || lock.kind != Kind::Shared {
-            return;
-        }
-        loop {
-            let is_alone = |held: &&FileLock| {
-                held.owner == lock.owner
-                    && held.kind == Kind::Exclusive
-                    && held.span.meets(lock.span)
-            };
-            let span = self.held.of(lock.file).find(is_alone).map(|held| held.span);
-            let Some(span) = span else { return };
-            let (first, last) = (span.first.max(lock.span.first), span.last.min(lock.span.last));
-            let taken = self.held.take(&FileLock { span: Span { first, last }, ..lock });
+    /// The outcome of a request will stay unknown. If it was a downgrade, other owners may share
+    /// the bytes by now.
+    fn weaken(&mut self, slot: u32) {
+        let Request { user, want, lock, stage, .. } = self.requests[slot];
+        let is_downgrade = matches!(want, Want::Try | Want::Wait) && lock.kind == Kind::Shared;
+        let mut rest = (stage.is_at_leader() && is_downgrade).then_some(lock.span);
+        while let Some(span) = rest {
+            let is_exclusive = |held: &&FileLock| held.kind == Kind::Exclusive;
+            let held = self.held.owned(lock.file, lock.owner, span).find(is_exclusive).copied();
+            let Some(held) = held else { return };
+            let (first, last) = (held.span.first.max(span.first), held.span.last.min(span.last));
+            let taken = self.held.take(&FileLock { span: Span { first, last }, ..lock }, user);
             assert!(taken.is_ok(), "there is room for what was asked for");
-            self.asked[at].is_weakened = true;
+            self.requests.update(slot, |request| request.is_weakened = true);
+            rest = (last < span.last).then(|| Span { first: last + 1, ..span });
         }
     }
 
-    /// The connection to the leader has ended: who was interrupted waits no longer.
+    /// The connection to the leader has ended: interrupted calls wait no longer.
     pub fn disconnected(&mut self) {
-        for at in 0..self.asked.len() {
-            if self.asked[at].is_cancelled && self.asked[at].id.is_some() {
-                self.excuse(at);
+        let mut from = 0;
+        while let Some(slot) = self.requests.oldest_cancelled(from) {
+            from = self.requests[slot].number + 1;
+            self.excuse(slot);
+        }
+    }
+
+    /// Another leader has welcomed the mount.
+    pub fn handle_leader(&mut self, tables: Tables) {
+        (self.leader, self.quotas) = match tables {
+            Tables::None => (Leader::Old, self.limits.small),
+            Tables::Small => (Leader::Hears, self.limits.small),
+            Tables::Large => (Leader::Hears, self.limits.large),
+        };
+        self.is_leader_full = false;
+        let mut from = 0;
+        while let Some(slot) = self.requests.next_slot(from) {
+            from = slot + 1;
+            self.weaken(slot);
+            self.requests.update(slot, |request| {
+                (request.lets_go, request.is_crowded) = (false, false);
+                request.stage = match (request.stage, request.want) {
+                    (Stage::Over(outcome), _) => Stage::Over(outcome),
+                    // The report leaves the lock out.
+                    (_, Want::Give) => Stage::Over(Outcome::Done),
+                    _ if request.is_cancelled => request.ends(Outcome::Interrupted),
+                    _ => Stage::New,
+                };
+            });
+        }
+        for slot in 0..self.alone.slots_end() {
+            if self.alone.get(slot).is_some() {
+                self.alone.update(slot, |it| (it.is_yielding, it.is_reported) = (false, false));
             }
         }
-    }
-
-    /// Another leader has welcomed the mount, who knows file locks or doesn't.
-    pub fn handle_leader(&mut self, knows: bool) {
-        self.leader = if knows { Leader::Hears } else { Leader::Old };
-        for at in 0..self.asked.len() {
-            self.weaken(at);
-            let asked = &mut self.asked[at];
-            (asked.lets_go, asked.is_crowded) = (false, false);
-            asked.stage = match (asked.stage, asked.want) {
-                (Stage::Over(outcome), _) => Stage::Over(outcome),
-                // What is held is said without it.
-                (_, Want::Give) => Stage::Over(Outcome::Done),
-                _ if asked.is_cancelled => asked.ends(Outcome::Interrupted),
-                _ => Stage::New,
-            };
-        }
-        self.yields = 0;
-        self.alone.each(|alone| (alone.is_yielding, alone.told) = (false, false));
-        let alone = &self.alone;
-        let decides =
-            |lock: &FileLock| alone.of(lock.file.ino).any(|(_, alone)| alone.file == lock.file);
-        self.held.tell_those(|lock| !decides(lock));
-        if is_active(Mutant::FileLocksUnreported) {
-            self.held.tell_those(|_| false);
+        let (alone, reports) = (&self.alone, !is_active(Mutant::FileLocksUnreported));
+        self.held.report_those(|lock| reports && alone.find(AloneKey::File(lock.file)).is_none());
+        if tables == Tables::Small && !self.fits_leader() {
+            self.leader = Leader::TooSmall;
+            self.note_too_small();
         }
     }
 
-    /// The mount has been evicted: nobody has anything any more.
+    fn fits_leader(&self) -> bool {
+        self.held.unreported() <= self.quotas.locks.total
+            || is_active(Mutant::SmallLeaderOverfilled)
+    }
+
+    fn note_too_small(&mut self) {
+        let max = self.quotas.locks.total;
+        self.reached.note(LimitReached { limit: Limit::ReportedFileLocks, user: None, max });
+    }
+
+    fn note_leader_full(&mut self) {
+        self.reached.note(LimitReached { limit: Limit::LeaderFileLocks, user: None, max: 0 });
+    }
+
+    /// A limit that was reached since the last call.
+    pub fn poll_limit(&mut self) -> Option<LimitReached> {
+        self.reached.poll()
+    }
+
+    /// The mount has been evicted: all locks are lost.
     pub fn lose(&mut self) {
         self.held.clear();
         self.alone.clear();
-        self.yields = 0;
-        for asked in self.asked.iter_mut() {
-            // What was granted and not heard of is lost, too.
-            if asked.stage != Stage::Over(Outcome::Interrupted) {
-                let is_quiet = is_active(Mutant::FileLockLostQuietly);
-                asked.stage = Stage::Over(if is_quiet { Outcome::Done } else { Outcome::Lost });
+        let outcome =
+            if is_active(Mutant::FileLockLostQuietly) { Outcome::Done } else { Outcome::Lost };
+        let mut from = 0;
+        while let Some(slot) = self.requests.next_slot(from) {
+            from = slot + 1;
+            // That includes grants which have not been delivered yet.
+            if self.requests[slot].stage != Stage::Over(Outcome::Interrupted) {
+                self.requests.set_stage(slot, Stage::Over(outcome));
             }
         }
     }
 
     fn alone_at(&self, file: File) -> Option<u32> {
-        self.alone.of(file.ino).find(|(_, alone)| alone.file == file).map(|(at, _)| at)
+        self.alone.find(AloneKey::File(file))
     }
 
-    /// Whether the mount decides about a file alone, and goes on to.
+    /// Whether the mount decides about a file alone, and is not yielding it.
     fn decides(&self, file: File) -> bool {
-        self.alone.of(file.ino).any(|(_, alone)| alone.file == file && !alone.is_yielding)
+        self.alone_at(file).is_some_and(|slot| !self.alone[slot].is_yielding)
     }
 
-    /// Whether there is nothing to decide, to say or to answer.
+    /// Whether there is nothing to decide, to send or to answer.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.asked.is_empty() && self.yields == 0 && self.leader != Leader::Hears
+        self.requests.len() == 0
+            && !matches!(self.leader, Leader::TooSmall | Leader::Hears)
+            && self.alone.first(YIELDING).is_none()
     }
 
-    /// Has the leader asked again for what it refused long enough ago.
+    /// Sends doubted requests again when their time has come.
     pub fn handle_time(&mut self, now: Instant) {
-        for asked in self.asked.iter_mut() {
-            asked.stage = match asked.stage {
-                Stage::Doubted(None) => Stage::Doubted(Some(now.plus(DOUBT))),
-                Stage::Doubted(Some(due)) if due <= now => Stage::New,
-                stage => stage,
-            };
-        }
-    }
-
-    /// When that is due next.
-    #[must_use]
-    pub fn poll_timeout(&self) -> Option<Instant> {
-        let due = |asked: &Asked| if let Stage::Doubted(due) = asked.stage { due } else { None };
-        self.asked.iter().filter_map(due).min()
-    }
-
-    /// Decides what the mount can decide alone: all, under a leader who knows no file locks. To be
-    /// called under the lease only.
-    pub fn step(&mut self) {
-        let mut is_through = false;
-        while !is_through {
-            is_through = true;
-            for at in 0..self.asked.len() {
-                let Asked { stage, lock, .. } = self.asked[at];
-                let is_alone = self.leader == Leader::Old || self.decides(lock.file);
-                if stage == Stage::New && is_alone && self.decide(at) == Passed::More {
-                    is_through = false;
-                }
+        while let Some((slot, due)) = self.requests.next_retry() {
+            match due {
+                None => self.requests.set_stage(slot, Stage::Doubted(Some(now.plus(DOUBT)))),
+                Some(due) if due <= now => self.requests.set_stage(slot, Stage::New),
+                Some(_) => return,
             }
         }
     }
 
-    fn decide(&mut self, at: usize) -> Passed {
-        let Asked { want, lock, is_crowded, .. } = self.asked[at];
-        let outcome = match (want, self.held.obstacle(&lock).copied()) {
+    /// When [`handle_time`](Self::handle_time) has something to do next.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.requests.next_retry().and_then(|(_, due)| due)
+    }
+
+    /// Decides what the mount can decide alone: everything, under a leader without file locks. To
+    /// be called under the lease only.
+    pub fn step(&mut self) {
+        while let Some(slot) = self.requests.oldest_new() {
+            let Request { want, lock, .. } = self.requests[slot];
+            let is_alone = self.leader == Leader::Old || self.decides(lock.file);
+            let outcome = match if is_alone { self.decide(slot) } else { None } {
+                None if self.leader == Leader::TooSmall && want == Want::Give => {
+                    Some(Outcome::Done)
+                }
+                None if self.leader == Leader::TooSmall => {
+                    self.note_too_small();
+                    Some(Outcome::NoLocks)
+                }
+                outcome => outcome,
+            };
+            match outcome {
+                Some(outcome) => self.requests.end(slot, outcome),
+                None => self.requests.set_stage(slot, Stage::Unsent),
+            }
+        }
+    }
+
+    /// The outcome of a request for a file that the mount decides about, unless it has to wait.
+    fn decide(&mut self, slot: u32) -> Option<Outcome> {
+        let Request { user, want, lock, is_crowded, .. } = self.requests[slot];
+        Some(match (want, self.held.obstacle(&lock).copied()) {
             (Want::Give, _) => {
                 self.give(&lock);
                 Outcome::Done
@@ -533,43 +595,40 @@ impl<'m> FileLockClient<'m> {
             (Want::Test, None) => Outcome::Free,
             (Want::Test, Some(held)) => Outcome::Held(held),
             (Want::Try, Some(_)) => Outcome::Refused,
-            (Want::Try | Want::Wait, None) => match self.held.take(&lock) {
-                Ok(()) => Outcome::Done,
-                Err(_) => Outcome::NoLocks,
-            },
-            (Want::Wait, Some(_)) if is_crowded => Outcome::NoLocks,
+            (Want::Try | Want::Wait, None) => {
+                self.wake_local_waiters(lock.file);
+                self.held.take(&lock, user).map_or(Outcome::NoLocks, |()| Outcome::Done)
+            }
+            (Want::Wait, Some(_)) if is_crowded => {
+                self.note_leader_full();
+                Outcome::NoLocks
+            }
             (Want::Wait, Some(_)) => {
-                let lets_go = lock.file.family == Family::Whole
-                    && self.held.has(lock.file, lock.owner, lock.span);
-                if lets_go {
+                let is_whole = lock.file.family == Family::Whole;
+                if is_whole && self.held.has(lock.file, lock.owner, lock.span) {
                     self.give(&lock);
                 }
-                // Where nobody else could have it wait, it stays as it is until the lock is free.
-                if self.leader != Leader::Old {
+                if !matches!(self.leader, Leader::Old | Leader::TooSmall) {
                     self.begin_yield(lock.file);
-                } else if lets_go {
-                    return Passed::More;
                 }
-                return Passed::Nothing;
+                return None;
             }
-        };
-        self.asked[at].stage = self.asked[at].ends(outcome);
-        Passed::Nothing
+        })
     }
 
     fn begin_yield(&mut self, file: File) {
-        let alone = self.alone_at(file).and_then(|at| self.alone.at_mut(at));
-        if let Some(alone) = alone.filter(|alone| !alone.is_yielding) {
-            alone.is_yielding = true;
-            self.yields += 1;
-            self.held.tell_of(file);
+        if let Some(slot) = self.alone_at(file).filter(|slot| !self.alone[*slot].is_yielding) {
+            self.alone.update(slot, |alone| alone.is_yielding = true);
+            self.held.report_file(file);
         }
     }
 
-    /// What is to be said to the leader next. To be asked only when all that was said before is
-    /// answered.
+    /// The next messages for the leader. To be called only when the last batch is answered.
     pub fn poll_batch(&mut self) -> Batch {
         let mut batch = Batch::new();
+        if self.leader == Leader::TooSmall && self.fits_leader() {
+            self.leader = Leader::Hears;
+        }
         if self.leader == Leader::Hears {
             self.report(&mut batch);
         }
@@ -578,37 +637,31 @@ impl<'m> FileLockClient<'m> {
         }
         self.make_room();
         self.say_yields(&mut batch);
-        for at in 0..self.asked.len() {
-            // One of them may need two.
-            if batch.capacity() - batch.len() < 2 {
-                break;
-            }
-            let asked = self.asked[at];
-            match asked.stage {
-                Stage::New if self.alone_at(asked.lock.file).is_none() => self.send(at, &mut batch),
-                Stage::Parked if asked.is_cancelled => {
-                    self.asked[at].stage = Stage::Cancelling;
-                    say(&mut batch, Ask::Cancel, asked.number, &asked.lock);
-                }
-                Stage::New
-                | Stage::Sent
-                | Stage::Parked
-                | Stage::Cancelling
-                | Stage::Doubted(_)
-                | Stage::Over(_) => {}
+        let mut from = 0;
+        // One request may need two messages.
+        while batch.capacity() - batch.len() >= 2
+            && let Some(slot) = self.requests.oldest_for(Next::Send, from)
+        {
+            let Request { number, lock, stage, .. } = self.requests[slot];
+            from = number + 1;
+            if stage == Stage::Parked {
+                self.requests.set_stage(slot, Stage::Cancelling);
+                say(&mut batch, Ask::Cancel, number, &lock);
+            } else if self.alone_at(lock.file).is_none() {
+                self.send(slot, &mut batch);
             }
         }
         batch
     }
 
-    /// Says what is held, as far as it fits.
+    /// Reports held locks, as many as fit.
     fn report(&mut self, batch: &mut Batch) {
         while !batch.is_full() {
-            let next = self.alone.all().find(|(_, alone)| !alone.told).map(|(at, _)| at);
-            if let Some(alone) = next.and_then(|at| self.alone.at_mut(at)) {
-                alone.told = true;
-                say(batch, Ask::Alone, 0, &FileLock { file: alone.file, ..FileLock::NONE });
-            } else if let Some(lock) = self.held.untold(None) {
+            if let Some(slot) = self.alone.find(AloneKey::Unreported) {
+                self.alone.update(slot, |alone| alone.is_reported = true);
+                let file = self.alone[slot].file;
+                say(batch, Ask::Alone, 0, &FileLock { file, ..FileLock::NONE });
+            } else if let Some(lock) = self.held.next_to_report(None) {
                 say(batch, Ask::Held, 0, &lock);
             } else {
                 self.leader = Leader::Knows;
@@ -618,35 +671,46 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    /// Yields files, first such as nobody has locked, if there are too many to decide about.
+    /// Yields old files with few locks while the mount decides about too many.
     fn make_room(&mut self) {
-        while self.alone.len() - self.yields > self.limits.files {
-            let staying = self.alone.all().filter(|(_, alone)| !alone.is_yielding);
-            let is_used = |file| self.held.of(file).next().is_some();
-            let next = staying.map(|(_, alone)| alone.file).min_by_key(|file| is_used(*file));
-            let Some(file) = next else { return };
+        while self.alone.count(KEPT) > self.limits.files {
+            let files = || self.alone.range(KEPT).map(|slot| self.alone[slot].file);
+            let file = match self.is_leader_full {
+                true => files().find(|file| self.held.count(*file) == 0),
+                false => files().take(YIELD_CANDIDATES).min_by_key(|file| self.held.count(*file)),
+            };
+            let Some(file) = file else { return };
             self.begin_yield(file);
         }
     }
 
     fn say_yields(&mut self, batch: &mut Batch) {
-        while self.yields > 0 && !batch.is_full() {
-            let yielding = self.alone.all().find(|(_, alone)| alone.is_yielding);
-            let Some((at, &Alone { file, .. })) = yielding else { return };
-            match self.held.untold(Some(file)) {
+        while !batch.is_full()
+            && let Some(slot) = self.alone.first(YIELDING)
+        {
+            let file = self.alone[slot].file;
+            match self.held.next_to_report(Some(file)) {
                 Some(_) if is_active(Mutant::FileLocksLostInYield) => {}
                 Some(lock) => say(batch, Ask::Held, 0, &lock),
                 None => {
-                    self.alone.take(at);
-                    self.yields -= 1;
+                    self.alone.remove(slot);
                     say(batch, Ask::Yield, 0, &FileLock { file, ..FileLock::NONE });
                 }
             }
         }
     }
 
-    fn send(&mut self, at: usize, batch: &mut Batch) {
-        let Asked { number, want, lock, lets_go, .. } = self.asked[at];
+    fn send(&mut self, slot: u32, batch: &mut Batch) {
+        let Request { number, want, lock, lets_go, .. } = self.requests[slot];
+        let was_leader_full = core::mem::take(&mut self.is_leader_full);
+        // The leader may leave a file to the mount with each answer of the batch.
+        if want != Want::Give && self.alone.room() < FILE_LOCKS_MAX as u32 {
+            if was_leader_full {
+                self.note_leader_full();
+                self.requests.end(slot, Outcome::NoLocks);
+            }
+            return;
+        }
         let what = match want {
             Want::Try => Ask::Try,
             Want::Test => Ask::Test,
@@ -660,14 +724,11 @@ impl<'m> FileLockClient<'m> {
             Want::Wait if self.held.has(lock.file, lock.owner, Span::ALL) => Ask::Try,
             Want::Wait => Ask::Wait,
         };
-        // There must be a place for the file, if the mount is to decide.
-        if self.alone.room() >= FILE_LOCKS_MAX as u32 || want == Want::Give {
-            self.asked[at].stage = Stage::Sent;
-            say(batch, what, number, &lock);
-        }
+        self.requests.set_stage(slot, Stage::Sent);
+        say(batch, what, number, &lock);
     }
 
-    /// The leader has answered, or says something unasked.
+    /// Takes an answer or a message of the leader.
     pub fn handle(&mut self, told: &Message<Tell>) -> Result<(), Violation> {
         if told.what == Tell::Recall {
             self.begin_yield(told.lock.file);
@@ -679,44 +740,37 @@ impl<'m> FileLockClient<'m> {
                 _ => Ok(()),
             };
         }
-        let is_it = |asked: &Asked| {
-            asked.number == told.request
-                && matches!(asked.stage, Stage::Sent | Stage::Parked | Stage::Cancelling)
-        };
-        match self.asked.iter().position(is_it) {
-            Some(at) if self.asked[at].id.is_none() && told.what == Tell::Granted => {
-                self.on_unwanted(at)
-            }
-            Some(at) => {
-                self.asked[at].stage = self.judge(at, told)?;
-                Ok(())
-            }
-            None => Ok(()),
+        let Some(slot) = self.requests.at_leader(told.request) else { return Ok(()) };
+        if self.requests[slot].id.is_none() && told.what == Tell::Granted {
+            return self.on_unwanted(slot);
         }
+        let stage = self.judge(slot, told)?;
+        self.requests.set_stage(slot, stage);
+        Ok(())
     }
 
-    /// Where a request is after what the leader has said of it.
-    fn judge(&mut self, at: usize, told: &Message<Tell>) -> Result<Stage, Violation> {
-        let Asked { want, lock, stage, is_cancelled, .. } = self.asked[at];
+    /// The stage of a request after the leader's answer.
+    fn judge(&mut self, slot: u32, told: &Message<Tell>) -> Result<Stage, Violation> {
+        let request @ Request { user, want, lock, stage, is_cancelled, .. } = self.requests[slot];
         let outcome = match told.what {
             Tell::Granted => {
-                // There was room for it when it was asked for.
-                self.held.take(&lock).map_err(|_| Violation)?;
+                // There was room for it when it was admitted.
+                self.held.take(&lock, user).map_err(|_| Violation)?;
                 Outcome::Done
             }
             Tell::Refused | Tell::Done if stage == Stage::Cancelling => Outcome::Interrupted,
             Tell::Refused if want == Want::Wait && !is_cancelled => {
-                self.asked[at].lets_go = true;
+                self.requests.update(slot, |request| request.lets_go = true);
                 return Ok(Stage::New);
             }
-            Tell::Refused if self.asked[at].doubts() => {
-                self.asked[at].was_refused = true;
+            Tell::Refused if request.doubts() => {
+                self.requests.update(slot, |request| request.was_refused = true);
                 return Ok(Stage::Doubted(None));
             }
             Tell::Refused if want == Want::Test => Outcome::Held(told.lock),
             Tell::Refused => Outcome::Refused,
             Tell::Done => {
-                // What was granted before and heard of since is given up, too.
+                // This also releases a grant that has arrived since the unlock was sent.
                 self.held.give(&lock).map_err(|_| Violation)?;
                 Outcome::Done
             }
@@ -731,16 +785,21 @@ impl<'m> FileLockClient<'m> {
                 }
                 Outcome::Interrupted
             }
-            Tell::Full => Outcome::NoLocks,
+            Tell::Full => {
+                self.note_leader_full();
+                Outcome::NoLocks
+            }
             Tell::Deadlock => Outcome::Deadlock,
             Tell::Recall => return Err(Violation),
         };
-        Ok(self.asked[at].ends(outcome))
+        Ok(request.ends(outcome))
     }
 
     fn put_alone(&mut self, file: File) -> Result<(), Violation> {
-        // There is a place for each file that was asked about.
-        let put = self.alone.put(Alone { file, is_yielding: false, told: true });
+        let since = self.requests.last_number();
+        // `send` has left a place for each answer.
+        let put = self.alone.insert(Alone { file, since, is_yielding: false, is_reported: true });
+        self.reconsider(file);
         put.map(drop).ok_or(Violation)
     }
 
@@ -749,51 +808,45 @@ impl<'m> FileLockClient<'m> {
         if self.alone_at(file).is_some() {
             return Err(Violation);
         }
-        self.put_alone(file)?;
-        for asked in self.asked.iter_mut().filter(|asked| asked.lock.file == file) {
-            asked.is_crowded = true;
-        }
-        Ok(())
+        self.is_leader_full = !is_active(Mutant::FullLeaderPestered);
+        self.requests.update_file(file, |request| request.is_crowded = true);
+        self.put_alone(file)
     }
 
-    /// What was granted to somebody who has gone goes back, unless the same owner has some of it,
-    /// or asks for something: then all goes when he closes the file.
-    fn on_unwanted(&mut self, at: usize) -> Result<(), Violation> {
-        let Asked { lock, number, .. } = self.asked[at];
+    /// A lock was granted to a call that has ended. It goes back, unless the owner holds some of
+    /// its bytes or has another request: then it stays until the owner closes the file.
+    fn on_unwanted(&mut self, slot: u32) -> Result<(), Violation> {
+        let Request { user, lock, number, .. } = self.requests[slot];
         let had = self.held.has(lock.file, lock.owner, lock.span);
-        self.held.take(&lock).map_err(|_| Violation)?;
-        let asks = |asked: &Asked| {
-            asked.lock.file == lock.file
-                && asked.lock.owner == lock.owner
-                && asked.number != number
-                && !matches!(asked.stage, Stage::Over(_))
-        };
-        if !had && !self.asked.iter().any(asks) {
-            self.asked[at].want = Want::Give;
-            self.asked[at].stage = Stage::New;
+        self.held.take(&lock, user).map_err(|_| Violation)?;
+        if !had && self.requests.open_like(&lock).all(|other| other.number == number) {
+            self.requests.update(slot, |it| (it.want, it.stage) = (Want::Give, Stage::New));
             self.give(&lock);
         } else {
-            self.asked[at].stage = Stage::Over(Outcome::Done);
+            self.requests.set_stage(slot, Stage::Over(Outcome::Done));
         }
         Ok(())
     }
 
-    /// The next answer for a program; without the lease only what it needs no lease for.
+    /// The next answer for a program; without the lease only one that does not rest on it.
     pub fn poll_answer(&mut self, has_lease: bool) -> Option<(AskId, Outcome)> {
-        let mut at = 0;
-        while let Some(asked) = self.asked.get(at) {
-            match (asked.stage, asked.id) {
-                (Stage::Over(_), None) => drop(self.asked.remove(at)),
-                (Stage::Over(outcome), Some(id))
-                    if has_lease || matches!(outcome, Outcome::Interrupted | Outcome::Lost) =>
-                {
-                    self.asked.remove(at);
-                    return Some((id, outcome));
-                }
-                _ => at += 1,
+        while self.requests.len() > 0 {
+            let leased = || self.requests.oldest_for(Next::AnswerUnderLease, 0);
+            let slot = self.requests.oldest_for(Next::Answer, 0);
+            let slot = slot.or_else(|| has_lease.then(leased).flatten())?;
+            if let Request { id: Some(id), stage: Stage::Over(outcome), .. } =
+                self.requests.remove(slot)
+            {
+                return Some((id, outcome));
             }
         }
         None
+    }
+
+    /// The number of locks that programs hold.
+    #[must_use]
+    pub fn held_count(&self) -> u32 {
+        self.held.len()
     }
 
     /// What its programs hold.

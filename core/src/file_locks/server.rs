@@ -1,29 +1,30 @@
-//! The leader's part: what all must know of file locks, and who waits for them.
+//! The leader's part of file locks: the locks that several mounts share, and their waiters.
 //!
 //! # Invariants
 //!
-//! * Of a file that a mount decides about alone, nothing else is known here but who waits for its
-//!   yield.
-//! * A mount decides alone only where nobody else has a lock or waits; and for a while not where it
-//!   was recalled, so that hosts that take turns don't recall each other each time.
-//! * Who waits is served in the order of coming, as far as he holds nothing: who holds something
-//!   may be waited for by those before him, so he passes them.
+//! * Of a file that a mount decides about alone, the leader knows only the requests that wait for
+//!   the mount to yield it.
+//! * A mount decides alone only where no other mount holds a lock or waits; and for a while not
+//!   where it was recalled, so that hosts that take turns do not recall each other each time.
+//! * Waiters whose owners hold nothing are served in order of arrival. An owner that holds a lock
+//!   passes them, because they may be waiting for it.
 //! * Each request gets one answer, unless its mount has gone.
-//! * Work is bounded: a message costs a walk over those who wait, and over the locks of their
-//!   files.
-//!
-//! What this module deliberately doesn't know: sessions, and when a mount has gone.
+//! * The cost of a message does not grow with the size of the tables, apart from a logarithm. Work
+//!   on many entries (recovery, a mount's departure) is spread over [steps](FileLockServer::step).
 
 use super::message::{Ask, Message, Tell};
-use super::queue::Queue;
-use super::shelf::{OfInode, Shelf};
-use super::table::Table;
-use super::{Family, File, FileLock, Owner};
+use super::table::{Full, LeaderTable};
+use super::waiters::{Rank, Verdict, Waiter, Waiters};
+use super::{File, FileLock, Kind, Owner, Span, client};
 use crate::arena::{Arena, ArenaFull};
+use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
+use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
+use crate::node::More;
+use heapless::Deque;
 
-/// How much a leader keeps.
+/// The sizes of a leader's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Locks of files about which it decides.
@@ -35,109 +36,142 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// What every leader has room for: what one has taken the next takes, too.
-    pub const STANDARD: Limits = Limits { locks: 4096, waits: 1024, files: 4096 };
+    /// What every leader has room for, including the server image and older programs.
+    pub const SMALL: Limits = Limits { locks: 4096, waits: 1024, files: 4096 };
+
+    /// For a leader with virtual memory: room for 16 mounts at their limits. `files` must not grow,
+    /// because mounts of any age report those files to whichever leader comes next.
+    pub const LARGE: Limits = Limits {
+        locks: 16 * client::Limits::LARGE.large.locks.total,
+        waits: 16 * client::Limits::LARGE.large.waiters.total,
+        files: Limits::SMALL.files,
+    };
 }
 
-/// A message that no mount sends which keeps to the protocol, or that there is no room for: the
-/// mount can't go on.
+/// A message that breaks the protocol, or a report for which there is no room. The mount cannot
+/// continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Violation;
+pub enum Violation {
+    /// The message contradicts what the leader knows.
+    Protocol,
+    /// The mount holds locks from an earlier leader that do not fit into this one's table.
+    NoRoom,
+}
+
+/// How far the recall of a file has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Recall {
+    None,
+    Due,
+    Sent,
+}
 
 /// A file about which a mount decides alone.
 #[derive(Debug, Clone, Copy)]
 struct Alone {
     file: File,
     client: ClientId,
-    /// It was told to yield.
-    is_recalled: bool,
-    /// What it holds finds no room here.
+    recall: Recall,
+    /// The locks that the mount is yielding do not fit.
     is_crowded: bool,
 }
 
-impl OfInode for Alone {
-    fn ino(&self) -> Ino {
-        self.file.ino
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AloneKey {
+    File(File),
+    /// Whether a recall is due, and the mount.
+    Client(bool, ClientId),
+}
+
+impl Record for Alone {
+    type Key = AloneKey;
+
+    fn index_of(key: &AloneKey) -> usize {
+        usize::from(matches!(key, AloneKey::Client(..)))
+    }
+
+    fn key(&self, index: usize) -> Option<AloneKey> {
+        Some(match index {
+            0 => AloneKey::File(self.file),
+            _ => AloneKey::Client(self.recall == Recall::Due, self.client),
+        })
     }
 }
 
-/// An answer, and the lock that it names.
-type Verdict = (Tell, FileLock);
-
-/// A request that waits, or whose answer does.
-#[derive(Debug, Clone, Copy)]
-struct Wait {
-    what: Ask,
-    request: u64,
-    lock: FileLock,
-    verdict: Option<Verdict>,
-    /// In a search for who waits for himself: it is waited for.
-    is_marked: bool,
-}
-
-/// Files whose mount was recalled lately, by their inodes: how often nobody gets them alone.
+/// Counters, by a hash of the inode, of how many more grants pass before a recalled file may be
+/// left to one mount again.
 const SHARED_FILES: usize = 256;
 const SHARED_TIMES: u8 = 16;
 
-/// Whose requests those are that only have a mount yield, for a report. No mount has this number.
-const INQUIRER: ClientId = FileLock::NONE.owner.client;
+/// A file with more locks stays with the leader: yielding it again would take several messages.
+const ALONE_LOCKS_MAX: u32 = FILE_LOCKS_MAX as u32;
+
+/// Entries that are judged or removed after a message, and in a step.
+const WORK_PER_MESSAGE: u32 = 16;
+const WORK_PER_STEP: u32 = 256;
 
 /// The file locks of one term.
 pub struct FileLockServer<'m> {
-    /// Mounts have still to say what they hold.
+    /// Some mounts have yet to report their locks.
     is_recovering: bool,
-    held: Table<'m>,
-    alone: Shelf<'m, Alone>,
-    waits: Queue<'m, Wait>,
+    held: LeaderTable<'m>,
+    alone: Indexed<'m, Alone, 2>,
+    waiters: Waiters<'m>,
+    /// Mounts that have gone, whose entries are being removed.
+    departed: Deque<ClientId, 16>,
     shared: [u8; SHARED_FILES],
+    judged: u64,
 }
 
 impl<'m> FileLockServer<'m> {
-    /// Carves one.
+    /// Reserves the tables.
     pub fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<FileLockServer<'m>, ArenaFull> {
-        let none = Wait {
-            what: Ask::Test,
-            request: 0,
-            lock: FileLock::NONE,
-            verdict: None,
-            is_marked: false,
-        };
         Ok(FileLockServer {
             is_recovering: true,
-            held: Table::carve(arena, limits.locks)?,
-            alone: Shelf::carve(arena, limits.files)?,
-            waits: Queue::carve(arena, limits.waits, none)?,
+            held: LeaderTable::carve(arena, limits.locks)?,
+            alone: Indexed::carve(arena, limits.files)?,
+            waiters: Waiters::carve(arena, limits.waits)?,
+            departed: Deque::new(),
             shared: [0; SHARED_FILES],
+            judged: 0,
         })
     }
 
-    /// A term begins: nothing is known.
+    /// Begins a term, in which nothing is known yet.
     pub fn reset(&mut self) {
         self.is_recovering = true;
         self.held.clear();
         self.alone.clear();
-        self.waits.clear();
+        self.waiters.clear();
+        self.departed.clear();
         self.shared = [0; SHARED_FILES];
     }
 
-    /// Whether mounts have still to say what they hold.
+    /// Whether some mounts have yet to report their locks.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.is_recovering
     }
 
-    /// All that anybody holds has been said.
+    /// All mounts have reported.
     pub fn recovered(&mut self) {
         self.is_recovering = false;
-        self.advance();
+        self.advance(WORK_PER_MESSAGE);
     }
 
-    /// A mount has gone, and so have the locks of its programs.
+    /// A mount has gone. Its locks are freed, in the following steps if they are many.
     pub fn forget(&mut self, client: ClientId) {
-        self.held.drop_client(client);
-        self.alone.take_all(|alone| alone.client == client);
-        self.waits.retain(|wait| wait.lock.owner.client != client);
-        self.advance();
+        while self.departed.push_back(client).is_err() {
+            self.advance(WORK_PER_STEP);
+        }
+        self.advance(WORK_PER_STEP);
+    }
+
+    /// Does a bounded part of the work that is left over from messages.
+    pub fn step(&mut self) -> More {
+        self.advance(WORK_PER_STEP);
+        let has_work = !self.departed.is_empty() || !self.is_recovering && self.waiters.has_due();
+        if has_work { More::Yes } else { More::No }
     }
 
     /// Takes a message of a mount. The answer goes back at once.
@@ -152,124 +186,147 @@ impl<'m> FileLockServer<'m> {
             Ask::Give => (self.on_give(&lock), lock),
             Ask::Cancel => self.on_cancel(asked.request, lock),
             Ask::Held => (self.on_held(&lock)?, lock),
-            Ask::Alone => {
-                let is_known = self.alone_at(lock.file).is_some();
-                if !self.is_recovering || is_known || !self.let_alone(lock.file, client) {
-                    return Err(Violation);
-                }
-                // Whoever has some of it got it from a leader who knows no file locks.
-                self.held.drop_file(lock.file);
-                (Tell::Done, lock)
-            }
+            Ask::Alone => (self.on_alone(lock.file, client)?, lock),
             Ask::Yield => (self.on_yield(lock.file, client)?, lock),
             Ask::Reported => (Tell::Done, lock),
         };
+        self.advance(WORK_PER_MESSAGE);
         Ok(Message { what, request: asked.request, lock })
     }
 
-    /// The next thing to tell a mount unasked.
+    /// The next message for a mount: a late answer, or a recall.
     pub fn poll_message(&mut self, client: ClientId) -> Option<Message<Tell>> {
-        self.waits.retain(|wait| wait.verdict.is_none() || wait.lock.owner.client != INQUIRER);
-        for at in 0..self.waits.len() {
-            let Wait { request, lock, verdict, .. } = self.waits[at];
-            match verdict {
-                Some((what, lock)) if self.waits[at].lock.owner.client == client => {
-                    self.waits.remove(at);
-                    return Some(Message { what, request, lock });
-                }
-                Some(_) => {}
-                None => {
-                    let alone = self.alone_at(lock.file).and_then(|at| self.alone.at_mut(at));
-                    let due = alone.filter(|alone| alone.client == client && !alone.is_recalled);
-                    if let Some(alone) = due {
-                        alone.is_recalled = true;
-                        return Some(Message { what: Tell::Recall, request: 0, lock });
-                    }
-                }
+        if let Some(slot) = self.waiters.answered(client..=client) {
+            let Waiter { request, verdict, .. } = self.waiters.remove(slot);
+            return verdict.map(|(what, lock)| Message { what, request, lock });
+        }
+        let slot = self.alone.find(AloneKey::Client(true, client))?;
+        self.alone.update(slot, |alone| alone.recall = Recall::Sent);
+        let lock = FileLock { file: self.alone[slot].file, ..FileLock::NONE };
+        Some(Message { what: Tell::Recall, request: 0, lock })
+    }
+
+    /// Whether [`poll_message`](Self::poll_message) has something for any mount.
+    #[must_use]
+    pub fn has_messages(&self) -> bool {
+        let (first, last) = (ClientId(0), ClientId(u64::MAX));
+        let recalls = AloneKey::Client(true, first)..=AloneKey::Client(true, last);
+        self.waiters.answered(first..=last).is_some() || self.alone.first(recalls).is_some()
+    }
+
+    /// Whether any request waits, or the answer to one.
+    #[must_use]
+    pub fn has_waits(&self) -> bool {
+        !self.waiters.is_empty()
+    }
+
+    /// How often a request has been judged, as a measure of work.
+    #[must_use]
+    pub fn judged(&self) -> u64 {
+        self.judged
+    }
+
+    /// The locks that it knows to be held.
+    pub fn held(&self) -> impl Iterator<Item = &FileLock> {
+        self.held.all()
+    }
+
+    /// Recalls an inode from a mount that decides about it alone, so that its
+    /// [`holders`](Self::holders) become known.
+    pub fn inquire(&mut self, ino: Ino) {
+        for file in File::both(ino) {
+            if self.alone_at(file).is_some() && !is_active(Mutant::HoldersUnasked) {
+                // However busy the mount is, it must not get the file back before the next query.
+                self.shared[shared_at(file)] = u8::MAX;
+                self.recall(file);
+            }
+        }
+    }
+
+    /// What is known of an inode's locks, after the first `skip` entries: which mounts decide
+    /// `Alone`, what is `Held`, and which requests `Wait`. `Reported` is the end.
+    pub fn holders(&self, ino: Ino, skip: usize) -> impl Iterator<Item = Message<Ask>> {
+        let skip = u32::try_from(skip).unwrap_or(u32::MAX);
+        (skip..u32::MAX)
+            .map_while(move |at| self.holder(ino, at))
+            .chain([(Ask::Reported, FileLock::NONE)])
+            .map(|(what, lock)| Message { what, request: 0, lock })
+    }
+
+    fn holder(&self, ino: Ino, mut at: u32) -> Option<(Ask, FileLock)> {
+        let files = File::both(ino);
+        for slot in files.into_iter().filter_map(|file| self.alone_at(file)) {
+            if at == 0 {
+                let Alone { file, client, .. } = self.alone[slot];
+                let owner = Owner { client, id: 0 };
+                return Some((Ask::Alone, FileLock { file, owner, ..FileLock::NONE }));
+            }
+            at -= 1;
+        }
+        for file in files {
+            match self.held.nth(file, at) {
+                Some(lock) => return Some((Ask::Held, *lock)),
+                None => at -= self.held.count(file),
+            }
+        }
+        for file in files {
+            match self.waiters.nth_blocked(file, at) {
+                Some(lock) => return Some((Ask::Wait, *lock)),
+                None => at -= self.waiters.count_blocked(file),
             }
         }
         None
     }
 
-    /// Whether anybody may have to be told something.
-    #[must_use]
-    pub fn has_waits(&self) -> bool {
-        !self.waits.is_empty()
-    }
-
-    /// What it knows to be held.
-    pub fn held(&self) -> impl Iterator<Item = &FileLock> {
-        self.held.all()
-    }
-
-    /// Somebody wants to know all [`holders`](Self::holders) of an inode: a mount that decides
-    /// about it alone is to yield.
-    pub fn inquire(&mut self, ino: Ino) {
-        for file in [Family::Whole, Family::Ranges].map(|family| File { ino, family }) {
-            let is_awaited = self.waits.iter().any(|wait| wait.lock.file == file);
-            if self.alone_at(file).is_none() || is_awaited || is_active(Mutant::HoldersUnasked) {
-                continue;
-            }
-            // However busy the mount is, it shall not have the file back before the next question.
-            self.shared[shared_at(file)] = u8::MAX;
-            let lock = FileLock { file, ..FileLock::NONE };
-            let wait = Wait { what: Ask::Test, request: 0, lock, verdict: None, is_marked: false };
-            // Without room, the mount is all that can be told.
-            let _ = self.waits.push(wait);
-        }
-    }
-
-    /// What is known of an inode's locks, but for the first so many: which mounts decide `Alone`,
-    /// what is `Held`, and who has asked to `Wait`, in the order of coming. `Reported` is the end.
-    pub fn holders(&self, ino: Ino, skip: usize) -> impl Iterator<Item = Message<Ask>> {
-        let alone = self.alone.of(ino).map(|(_, &Alone { file, client, .. })| {
-            (Ask::Alone, FileLock { file, owner: Owner { client, id: 0 }, ..FileLock::NONE })
-        });
-        let files = [Family::Whole, Family::Ranges].map(|family| File { ino, family });
-        let held = files.into_iter().flat_map(|file| self.held.of(file));
-        let waits = self.waits.iter().filter(move |wait| {
-            wait.lock.file.ino == ino && wait.what == Ask::Wait && wait.verdict.is_none()
-        });
-        alone
-            .chain(held.map(|lock| (Ask::Held, *lock)))
-            .chain(waits.map(|wait| (Ask::Wait, wait.lock)))
-            .skip(skip)
-            .chain([(Ask::Reported, FileLock::NONE)])
-            .map(|(what, lock)| Message { what, request: 0, lock })
-    }
-
     fn alone_at(&self, file: File) -> Option<u32> {
-        self.alone.of(file.ino).find(|(_, alone)| alone.file == file).map(|(at, _)| at)
+        self.alone.find(AloneKey::File(file))
     }
 
     fn let_alone(&mut self, file: File, client: ClientId) -> bool {
-        let alone = Alone { file, client, is_recalled: false, is_crowded: false };
-        self.alone.put(alone).is_some()
+        self.alone.insert(Alone { file, client, recall: Recall::None, is_crowded: false }).is_some()
+    }
+
+    /// Has the mount that decides about a file yield it, if there is one.
+    fn recall(&mut self, file: File) {
+        if let Some(slot) = self.alone_at(file)
+            && self.alone[slot].recall == Recall::None
+        {
+            self.alone.update(slot, |alone| alone.recall = Recall::Due);
+        }
+    }
+
+    /// The leader decides about a file from now on.
+    fn end_alone(&mut self, slot: u32) {
+        let file = self.alone.remove(slot).file;
+        self.waiters.wake_file(file);
     }
 
     fn on_request(&mut self, what: Ask, request: u64, lock: FileLock) -> Verdict {
-        let alone = self.alone_at(lock.file).and_then(|at| self.alone.at_mut(at)).copied();
-        if let Some(alone) = alone {
-            if alone.client == lock.owner.client {
+        if let Some(slot) = self.alone_at(lock.file) {
+            if self.alone[slot].client == lock.owner.client {
                 return (Tell::Decide, lock);
             }
             self.shared[shared_at(lock.file)] = SHARED_TIMES;
         }
-        let wait = Wait { what, request, lock, verdict: None, is_marked: false };
-        match self.judge(self.waits.len(), &wait) {
+        let waiter = self.waiters.arrive(what, request, lock, Rank::of(&lock, &self.held));
+        match self.judge(&waiter) {
             Some((Tell::Granted, _)) if self.gets_alone(&lock) => (Tell::Decide, lock),
             Some(verdict) => verdict,
-            None if self.waits.push(wait) => (Tell::Waits, lock),
+            None if self.waiters.push(waiter, self.is_recovering) => {
+                self.recall(lock.file);
+                (Tell::Waits, lock)
+            }
             None => (Tell::Full, lock),
         }
     }
 
-    /// Lets the mount that has just got this lock decide about the file alone, if nobody else wants
-    /// anything of it.
+    /// Leaves a file to the mount that has just got this lock, if no other mount uses it.
     fn gets_alone(&mut self, lock: &FileLock) -> bool {
         let (file, client) = (lock.file, lock.owner.client);
-        let others = self.held.of(file).any(|held| held.owner.client != client);
-        if others || self.waits.iter().any(|wait| wait.lock.file == file) {
+        if self.held.count(file) > ALONE_LOCKS_MAX
+            || self.waiters.has_file(file)
+            || self.held.of(file).any(|held| held.owner.client != client)
+        {
             return false;
         }
         let times = &mut self.shared[shared_at(file)];
@@ -284,10 +341,10 @@ impl<'m> FileLockServer<'m> {
         gets
     }
 
-    /// The answer to a request before which so many others wait, if it need not wait. A lock that
-    /// is granted is there.
-    fn judge(&mut self, before: usize, wait: &Wait) -> Option<Verdict> {
-        let (what, lock) = (wait.what, wait.lock);
+    /// The answer to a request, unless it has to wait. A granted lock is entered into the table.
+    fn judge(&mut self, waiter: &Waiter) -> Option<Verdict> {
+        let (what, lock) = (waiter.what, waiter.lock);
+        self.judged += 1;
         if self.is_recovering && !is_active(Mutant::FileLockInRecovery) {
             return None;
         }
@@ -296,131 +353,130 @@ impl<'m> FileLockServer<'m> {
         }
         match (what, self.held.obstacle(&lock).copied()) {
             (Ask::Test, None) => Some((Tell::Free, lock)),
-            (Ask::Wait, Some(_)) if self.waits_for_itself(&lock) => Some((Tell::Deadlock, lock)),
-            (Ask::Wait, Some(_)) => None,
+            (Ask::Wait, Some(_)) => {
+                self.waiters.is_deadlock(&lock, &self.held).then_some((Tell::Deadlock, lock))
+            }
             (_, Some(held)) => Some((Tell::Refused, held)),
-            (Ask::Wait, None) if self.is_behind(before, &lock) => None,
-            (_, None) => match self.held.take(&lock) {
+            (Ask::Wait, None) if self.waiters.is_queued(waiter) => None,
+            (_, None) => match self.acquire(&lock) {
                 Ok(()) => Some((Tell::Granted, lock)),
-                Err(_) => Some((Tell::Full, lock)),
+                Err(Full) => Some((Tell::Full, lock)),
             },
         }
     }
 
-    /// Whether one of those before it waits for what this request would get.
-    fn is_behind(&self, before: usize, lock: &FileLock) -> bool {
-        let waits = |wait: &Wait| wait.verdict.is_none() && wait.what == Ask::Wait;
-        self.waits[..before].iter().any(|wait| waits(wait) && wait.lock.excludes(lock))
-            && !self.held.all().any(|held| held.owner == lock.owner)
+    fn acquire(&mut self, lock: &FileLock) -> Result<(), Full> {
+        let downgrades =
+            lock.kind == Kind::Shared && self.held.has(lock.file, lock.owner, lock.span);
+        self.held.take(lock, 0)?;
+        self.waiters.note_acquired(lock);
+        if downgrades {
+            self.waiters.wake(lock.file, lock.span);
+        }
+        Ok(())
     }
 
-    /// Whether those who are in the way wait, by way of others, for the one who wants this lock.
-    fn waits_for_itself(&mut self, lock: &FileLock) -> bool {
-        if lock.file.family == Family::Whole {
+    /// Removes entries of departed mounts, then judges the waiters that are due.
+    fn advance(&mut self, work: u32) {
+        for _ in 0..work {
+            if let Some(&client) = self.departed.front() {
+                if !self.remove_one_of(client) {
+                    self.departed.pop_front();
+                }
+                continue;
+            }
+            let due = if self.is_recovering { None } else { self.waiters.pop_due() };
+            let Some(slot) = due else { return };
+            let waiter = self.waiters[slot];
+            if let Some(verdict) = self.judge(&waiter) {
+                self.waiters.answer(slot, verdict);
+            }
+        }
+    }
+
+    /// Removes one entry of a mount; returns whether it had any.
+    fn remove_one_of(&mut self, client: ClientId) -> bool {
+        let alone = |is_due| self.alone.find(AloneKey::Client(is_due, client));
+        if let Some(slot) = self.waiters.of_client(client, 0..=u64::MAX) {
+            self.waiters.remove(slot);
+        } else if let Some(slot) = alone(true).or_else(|| alone(false)) {
+            self.end_alone(slot);
+        } else if let Some(lock) = self.held.pop_of_client(client) {
+            self.waiters.wake(lock.file, lock.span);
+        } else {
             return false;
         }
-        self.waits.iter_mut().for_each(|wait| wait.is_marked = false);
-        let mut marked = 0;
-        loop {
-            let before = marked;
-            for at in 0..self.waits.len() {
-                let wait = self.waits[at];
-                let waits = wait.verdict.is_none() && wait.what == Ask::Wait && !wait.is_marked;
-                let blocks = |lock: &FileLock| {
-                    self.held.obstacles(lock).any(|held| held.owner == wait.lock.owner)
-                };
-                let mut others = self.waits.iter().filter(|other| other.is_marked);
-                if !waits
-                    || !(blocks(lock) || marked > 0 && others.any(|other| blocks(&other.lock)))
-                {
-                    continue;
-                }
-                if self.held.obstacles(&wait.lock).any(|held| held.owner == lock.owner) {
-                    return true;
-                }
-                self.waits[at].is_marked = true;
-                marked += 1;
-            }
-            if marked == before {
-                return false;
-            }
-        }
-    }
-
-    /// Answers those who need not wait any more.
-    fn advance(&mut self) {
-        loop {
-            let mut granted = false;
-            for at in 0..self.waits.len() {
-                let wait = self.waits[at];
-                if wait.verdict.is_none() {
-                    let verdict = self.judge(at, &wait);
-                    granted |= matches!(verdict, Some((Tell::Granted, _)));
-                    self.waits[at].verdict = verdict;
-                }
-            }
-            // Who has got something passes those before him.
-            if !granted {
-                return;
-            }
-        }
+        true
     }
 
     fn on_give(&mut self, lock: &FileLock) -> Tell {
-        // Where the mount decides alone, it knows.
-        if self.alone_at(lock.file).is_none() && self.held.give(lock).is_err() {
+        // A mount that decides alone has applied it already.
+        if self.alone_at(lock.file).is_some() {
+            return Tell::Done;
+        }
+        // A close unlocks the whole file, but only waiters for the owner's bytes need a look.
+        let owned = self.held.owned(lock.file, lock.owner, lock.span).map(|held| held.span);
+        let freed = owned.reduce(|all, next| Span { last: next.last, ..all });
+        if self.held.give(lock).is_err() {
             return Tell::Full;
         }
-        self.advance();
+        freed.into_iter().for_each(|span| self.waiters.wake(lock.file, span));
         Tell::Done
     }
 
     fn on_cancel(&mut self, request: u64, lock: FileLock) -> Verdict {
-        let client = lock.owner.client;
-        let is_it = |wait: &Wait| wait.lock.owner.client == client && wait.request == request;
-        let Some(at) = self.waits.iter().position(is_it) else { return (Tell::Done, lock) };
-        let wait = self.waits.remove(at);
-        self.advance();
-        wait.verdict.unwrap_or((Tell::Refused, wait.lock))
+        let Some(slot) = self.waiters.of_client(lock.owner.client, request..=request) else {
+            return (Tell::Done, lock);
+        };
+        let waiter = self.waiters.remove(slot);
+        waiter.verdict.unwrap_or((Tell::Refused, waiter.lock))
     }
 
-    /// A mount says what its programs hold. What is in another's way both have got under a leader
-    /// who knows no file locks: who is first has it.
-    fn on_held(&mut self, lock: &FileLock) -> Result<Tell, Violation> {
-        let alone = self.alone_at(lock.file).and_then(|at| self.alone.at_mut(at));
-        let is_his = alone.as_ref().is_some_and(|alone| alone.client == lock.owner.client);
-        if !is_his && !self.is_recovering {
-            return Err(Violation);
+    /// A mount reports a file that an earlier leader has left to it.
+    fn on_alone(&mut self, file: File, client: ClientId) -> Result<Tell, Violation> {
+        if !self.is_recovering || self.alone_at(file).is_some() {
+            return Err(Violation::Protocol);
         }
-        if !is_his && alone.is_some() || self.held.obstacle(lock).is_some() {
+        if !self.let_alone(file, client) {
+            return Err(Violation::NoRoom);
+        }
+        // Other mounts' locks of it were taken under a leader without file locks.
+        self.held.drop_file(file);
+        if self.waiters.has_file(file) {
+            self.recall(file);
+        }
+        Ok(Tell::Done)
+    }
+
+    /// A mount reports a lock. Locks that conflict were taken under a leader without file locks;
+    /// the one reported first counts.
+    fn on_held(&mut self, lock: &FileLock) -> Result<Tell, Violation> {
+        let alone = self.alone_at(lock.file);
+        let is_own = alone.is_some_and(|slot| self.alone[slot].client == lock.owner.client);
+        if !is_own && !self.is_recovering {
+            return Err(Violation::Protocol);
+        }
+        if !is_own && alone.is_some() || self.held.obstacle(lock).is_some() {
             return Ok(Tell::Refused);
         }
-        match (self.held.take(lock), alone) {
-            (Ok(()), _) => Ok(Tell::Done),
-            (Err(_), Some(alone)) => {
-                alone.is_crowded = true;
-                Ok(Tell::Done)
-            }
-            (Err(_), None) => Err(Violation),
+        match (self.acquire(lock), alone) {
+            (Ok(()), _) => {}
+            (Err(Full), Some(slot)) => self.alone.update(slot, |alone| alone.is_crowded = true),
+            (Err(Full), None) => return Err(Violation::NoRoom),
         }
+        Ok(Tell::Done)
     }
 
     fn on_yield(&mut self, file: File, client: ClientId) -> Result<Tell, Violation> {
-        let at = self.alone_at(file).ok_or(Violation)?;
-        let alone = self.alone.at_mut(at).filter(|alone| alone.client == client);
-        let alone = alone.ok_or(Violation)?;
-        if alone.is_crowded {
-            (alone.is_crowded, alone.is_recalled) = (false, false);
+        let slot = self.alone_at(file).filter(|slot| self.alone[*slot].client == client);
+        let slot = slot.ok_or(Violation::Protocol)?;
+        if self.alone[slot].is_crowded {
+            self.alone.update(slot, |it| (it.is_crowded, it.recall) = (false, Recall::None));
             self.held.drop_file(file);
-            for wait in self.waits.iter_mut() {
-                if wait.lock.file == file && wait.verdict.is_none() {
-                    wait.verdict = Some((Tell::Full, wait.lock));
-                }
-            }
+            self.waiters.answer_file(file, Tell::Full);
             return Ok(Tell::Decide);
         }
-        self.alone.take(at);
-        self.advance();
+        self.end_alone(slot);
         Ok(Tell::Done)
     }
 }

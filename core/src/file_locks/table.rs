@@ -1,185 +1,281 @@
-//! Who has which bytes of which files.
+//! The table of held locks, in a mount and in the leader.
 //!
 //! # Invariants
 //!
-//! * No two locks of one owner and file meet, and none that are of one kind touch: what an owner
-//!   has of a file is told by as few locks as can be.
-//! * A change happens whole or, for want of room, not at all. Giving up all that an owner has of a
-//!   file needs no room.
-//!
-//! What this module deliberately doesn't know: who may have what. It is asked what is in the way.
+//! * No two locks of one owner and file overlap, and no two of one kind are adjacent.
+//! * A change is applied completely or, if there is no room, not at all. Unlocking whole locks
+//!   needs no room.
+//! * An operation takes logarithmic time for each lock that it overlaps.
 
-use super::shelf::{OfInode, Shelf};
 use super::{File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::{ClientId, Ino};
+use crate::indexed::{Indexed, Record};
+use core::ops::RangeInclusive;
 
 /// There is no room for more locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full;
 
-/// A lock that is held.
 #[derive(Debug, Clone, Copy)]
 struct Held {
     lock: FileLock,
-    /// The leader has heard of it, as far as it has to.
-    told: bool,
+    /// The user whose quota it counts against.
+    user: u32,
+    /// The mount has yet to report it to the leader.
+    is_unreported: bool,
 }
 
-impl OfInode for Held {
-    fn ino(&self) -> Ino {
-        self.lock.file.ino
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    /// By first byte.
+    Span(File, Kind, u64),
+    /// By last byte.
+    Owned(Owner, File, u64),
+    /// By open file and owner id.
+    Handle(File, u64, u64),
+    Unreported(File),
+    User(u32),
+}
+
+impl Record for Held {
+    type Key = Key;
+
+    fn index_of(key: &Key) -> usize {
+        match key {
+            Key::Span(..) => 0,
+            Key::Owned(..) => 1,
+            Key::Handle(..) => 2,
+            Key::Unreported(_) => 3,
+            Key::User(_) => 4,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<Key> {
+        let FileLock { file, owner, kind, span, handle, .. } = self.lock;
+        match index {
+            0 => Some(Key::Span(file, kind, span.first)),
+            1 => Some(Key::Owned(owner, file, span.last)),
+            2 => Some(Key::Handle(file, handle, owner.id)),
+            3 => self.is_unreported.then_some(Key::Unreported(file)),
+            _ => Some(Key::User(self.user)),
+        }
+    }
+
+    fn reach(&self) -> u64 {
+        self.lock.span.last
     }
 }
 
-/// Locks that are held.
-pub(super) struct Table<'m>(Shelf<'m, Held>);
+/// Held locks, with the first `N` indexes of [`Key`].
+pub(super) struct Table<'m, const N: usize>(Indexed<'m, Held, N>);
 
-impl<'m> Table<'m> {
-    /// Room for so many locks.
-    pub(super) fn carve(arena: &mut Arena<'m>, locks: u32) -> Result<Table<'m>, ArenaFull> {
-        Ok(Table(Shelf::carve(arena, locks)?))
+/// The leader's table.
+pub(super) type LeaderTable<'m> = Table<'m, 2>;
+/// A mount's table.
+pub(super) type MountTable<'m> = Table<'m, 5>;
+
+fn of_files(first: File, last: File) -> RangeInclusive<Key> {
+    Key::Span(first, Kind::Shared, 0)..=Key::Span(last, Kind::Exclusive, u64::MAX)
+}
+
+impl<'m, const N: usize> Table<'m, N> {
+    /// Reserves room for this many locks.
+    pub(super) fn carve(arena: &mut Arena<'m>, locks: u32) -> Result<Self, ArenaFull> {
+        Indexed::carve(arena, locks).map(Table)
     }
 
-    /// Nobody has any.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
 
-    /// How many there are.
-    #[must_use]
     pub(super) fn len(&self) -> u32 {
         self.0.len()
     }
 
     /// The locks of a file.
     pub(super) fn of(&self, file: File) -> impl Iterator<Item = &FileLock> {
-        let held = self.0.of(file.ino).map(|(_, held)| &held.lock);
-        held.filter(move |lock| lock.file == file)
+        self.0.range(of_files(file, file)).map(|slot| &self.0[slot].lock)
+    }
+
+    /// The number of locks of a file.
+    pub(super) fn count(&self, file: File) -> u32 {
+        self.0.count(of_files(file, file))
+    }
+
+    /// The lock that follows `skip` others of a file.
+    pub(super) fn nth(&self, file: File, skip: u32) -> Option<&FileLock> {
+        self.0.nth(of_files(file, file), skip).map(|slot| &self.0[slot].lock)
     }
 
     /// All locks.
     pub(super) fn all(&self) -> impl Iterator<Item = &FileLock> {
-        self.0.all().map(|(_, held)| &held.lock)
+        self.0.iter().map(|held| &held.lock)
     }
 
-    /// What is in the way of a lock.
-    pub(super) fn obstacles(&self, wanted: &FileLock) -> impl Iterator<Item = &FileLock> {
-        self.of(wanted.file).filter(|lock| lock.excludes(wanted))
+    fn obstacles_of_kind(&self, wanted: FileLock, kind: Kind) -> impl Iterator<Item = &FileLock> {
+        let FileLock { file, owner, span, .. } = wanted;
+        let keys = Key::Span(file, kind, 0)..=Key::Span(file, kind, span.last);
+        let locks = self.0.reaching(keys, span.first).map(|slot| &self.0[slot].lock);
+        locks.filter(move |lock| lock.owner != owner)
     }
 
-    /// The first of what is in the way, by its place in the file.
-    #[must_use]
+    /// The locks that conflict with this one.
+    pub(super) fn obstacles(&self, wanted: FileLock) -> impl Iterator<Item = &FileLock> {
+        wanted.kind.conflicts().iter().flat_map(move |kind| self.obstacles_of_kind(wanted, *kind))
+    }
+
+    /// The conflicting lock that starts first.
     pub(super) fn obstacle(&self, wanted: &FileLock) -> Option<&FileLock> {
-        self.obstacles(wanted).min_by_key(|lock| lock.span.first)
+        let kinds = wanted.kind.conflicts().iter();
+        let firsts = kinds.filter_map(|kind| self.obstacles_of_kind(*wanted, *kind).next());
+        firsts.min_by_key(|lock| lock.span.first)
     }
 
-    /// Whether this owner has any bytes of this span.
-    #[must_use]
+    fn owned_slots(&self, file: File, owner: Owner, span: Span) -> impl Iterator<Item = u32> {
+        let keys = Key::Owned(owner, file, span.first)..=Key::Owned(owner, file, u64::MAX);
+        self.0.range(keys).take_while(move |slot| self.0[*slot].lock.span.first <= span.last)
+    }
+
+    /// The locks of an owner that overlap a span, in the order of their bytes.
+    pub(super) fn owned(
+        &self,
+        file: File,
+        owner: Owner,
+        span: Span,
+    ) -> impl Iterator<Item = &FileLock> {
+        self.owned_slots(file, owner, span).map(|slot| &self.0[slot].lock)
+    }
+
+    /// Whether an owner holds any byte of a span.
     pub(super) fn has(&self, file: File, owner: Owner, span: Span) -> bool {
-        self.of(file).any(|lock| lock.owner == owner && lock.span.meets(span))
+        self.owned(file, owner, span).next().is_some()
     }
 
-    /// The owner has these bytes, in this kind, whatever it had of them. What is in the way was
-    /// looked for before.
-    pub(super) fn take(&mut self, lock: &FileLock) -> Result<(), Full> {
-        self.change(lock, Some(lock.kind))
+    /// Whether an owner holds a lock of any file.
+    pub(super) fn has_any(&self, owner: Owner) -> bool {
+        self.first_of_owners(owner, owner).is_some()
     }
 
-    /// The owner has none of these bytes any more. The kind doesn't matter.
+    fn first_of_owners(&self, first: Owner, last: Owner) -> Option<u32> {
+        self.0.first(Key::Owned(first, File::MIN, 0)..=Key::Owned(last, File::MAX, u64::MAX))
+    }
+
+    /// Gives the lock's bytes to its owner, replacing what the owner held of them. The caller has
+    /// checked for conflicts.
+    pub(super) fn take(&mut self, lock: &FileLock, user: u32) -> Result<(), Full> {
+        self.change(Held { lock: *lock, user, is_unreported: false }, Some(lock.kind))
+    }
+
+    /// Unlocks the lock's bytes for its owner, whatever their kind.
     pub(super) fn give(&mut self, lock: &FileLock) -> Result<(), Full> {
-        self.change(lock, None)
+        self.change(Held { lock: *lock, user: 0, is_unreported: false }, None)
     }
 
-    fn change(&mut self, lock: &FileLock, kind: Option<Kind>) -> Result<(), Full> {
-        let mut wanted = Held { lock: *lock, told: true };
-        let concerns = |other: &FileLock| {
-            let joins = Some(other.kind) == kind && other.span.touches(lock.span);
-            other.file == lock.file
-                && other.owner == lock.owner
-                && (joins || other.span.meets(lock.span))
-        };
-        // What is cut in two needs a place more, what is swallowed gives one back.
-        let (mut places, mut gone) = (u32::from(kind.is_some()), 0);
-        for other in self.of(lock.file).filter(|other| concerns(other)) {
-            gone += 1;
+    /// The owner's locks that a change overlaps or merges with.
+    fn affected(&self, lock: FileLock, kind: Option<Kind>) -> impl Iterator<Item = u32> {
+        let Span { first, last } = lock.span;
+        let around = Span { first: first.saturating_sub(1), last: last.saturating_add(1) };
+        self.owned_slots(lock.file, lock.owner, around).filter(move |slot| {
+            let other = &self.0[*slot].lock;
+            Some(other.kind) == kind || other.span.meets(lock.span)
+        })
+    }
+
+    fn change(&mut self, mut wanted: Held, kind: Option<Kind>) -> Result<(), Full> {
+        let lock = wanted.lock;
+        let (mut added, mut removed) = (u32::from(kind.is_some()), 0);
+        for other in self.affected(lock, kind).map(|slot| &self.0[slot].lock) {
+            removed += 1;
             if Some(other.kind) != kind {
-                places += u32::from(other.span.first < lock.span.first);
-                places += u32::from(other.span.last > lock.span.last);
+                added += u32::from(other.span.first < lock.span.first);
+                added += u32::from(other.span.last > lock.span.last);
             }
         }
-        if places > gone + self.0.room() {
+        if added > removed + self.0.room() {
             return Err(Full);
         }
-        loop {
-            let found = self.0.of(lock.file.ino).find(|(_, held)| {
-                // What is left of one that was cut meets nothing any more.
-                concerns(&held.lock)
-            });
-            let Some((at, _)) = found else { break };
-            let Some(other) = self.0.take(at) else { break };
+        // At most one lock sticks out on each side.
+        let (mut before, mut after) = (None, None);
+        for _ in 0..removed {
+            let slot = self.affected(lock, kind).next().expect("it was counted");
+            let other = self.0.remove(slot);
             let span = other.lock.span;
+            let part = |span| Some(Held { lock: FileLock { span, ..other.lock }, ..other });
+            wanted.is_unreported |= other.is_unreported;
             if Some(other.lock.kind) == kind {
                 wanted.lock.span.first = wanted.lock.span.first.min(span.first);
                 wanted.lock.span.last = wanted.lock.span.last.max(span.last);
                 continue;
             }
-            let before = Span { last: lock.span.first.saturating_sub(1), ..span };
-            let behind = Span { first: lock.span.last.saturating_add(1), ..span };
-            for (is_left, span) in
-                [(span.first < lock.span.first, before), (span.last > lock.span.last, behind)]
-            {
-                if is_left {
-                    self.keep(Held { lock: FileLock { span, ..other.lock }, ..other });
-                }
+            if span.first < lock.span.first {
+                before = part(Span { last: lock.span.first - 1, ..span });
+            }
+            if span.last > lock.span.last {
+                after = part(Span { first: lock.span.last + 1, ..span });
             }
         }
-        if kind.is_some() {
-            self.keep(wanted);
+        for held in [before, kind.map(|_| wanted), after].into_iter().flatten() {
+            self.0.insert(held).expect("the room was checked");
         }
         Ok(())
     }
 
-    fn keep(&mut self, held: Held) {
-        let at = self.0.put(held);
-        assert!(at.is_some(), "room was looked for");
-    }
-
-    /// Takes away all that anybody has of a file.
+    /// Removes all locks of a file.
     pub(super) fn drop_file(&mut self, file: File) {
-        loop {
-            let found =
-                self.0.of(file.ino).find(|(_, held)| held.lock.file == file).map(|(at, _)| at);
-            let Some(at) = found else { return };
-            self.0.take(at);
+        while let Some(slot) = self.0.first(of_files(file, file)) {
+            self.0.remove(slot);
         }
     }
 
-    /// Takes away all that a mount's programs have; says whether that was anything.
-    pub(super) fn drop_client(&mut self, client: ClientId) -> bool {
-        self.0.take_all(|held| held.lock.owner.client == client) > 0
+    /// Removes one lock of a client's programs, and returns it.
+    pub(super) fn pop_of_client(&mut self, client: ClientId) -> Option<FileLock> {
+        let slot = self.first_of_owners(Owner { client, id: 0 }, Owner { client, id: u64::MAX })?;
+        Some(self.0.remove(slot).lock)
+    }
+}
+
+impl MountTable<'_> {
+    /// The number of locks that count against a user.
+    pub(super) fn of_user(&self, user: u32) -> u32 {
+        self.0.count(Key::User(user)..=Key::User(user))
     }
 
-    /// The leader has to hear of the locks for which this holds, and of no others.
-    pub(super) fn tell_those(&mut self, is_one: impl Fn(&FileLock) -> bool) {
-        self.0.each(|held| held.told = !is_one(&held.lock));
+    /// A lock that was taken through an open file. Those of one owner come in a row.
+    pub(super) fn first_of_handle(&self, ino: Ino, handle: u64) -> Option<FileLock> {
+        let keys = |file| Key::Handle(file, handle, 0)..=Key::Handle(file, handle, u64::MAX);
+        let slot = File::both(ino).into_iter().find_map(|file| self.0.first(keys(file)))?;
+        Some(self.0[slot].lock)
     }
 
-    /// The leader has to hear of this file's locks.
-    pub(super) fn tell_of(&mut self, file: File) {
-        self.0.each_of(file.ino, |held| held.told &= held.lock.file != file);
+    /// Marks exactly those locks as unreported for which `is_due` holds.
+    pub(super) fn report_those(&mut self, is_due: impl Fn(&FileLock) -> bool) {
+        for slot in 0..self.0.slots_end() {
+            if self.0.get(slot).is_some() {
+                self.0.update(slot, |held| held.is_unreported = is_due(&held.lock));
+            }
+        }
     }
 
-    /// The next lock of a file, or of any, that the leader has to hear of. It counts as told.
-    pub(super) fn untold(&mut self, file: Option<File>) -> Option<FileLock> {
-        let is_due = |held: &Held| !held.told && file.is_none_or(|file| held.lock.file == file);
-        let (at, _) = match file {
-            Some(file) => self.0.of(file.ino).find(|(_, held)| is_due(held)),
-            None => self.0.all().find(|(_, held)| is_due(held)),
-        }?;
-        let held = self.0.at_mut(at)?;
-        held.told = true;
-        Some(held.lock)
+    /// Marks the locks of a file as unreported.
+    pub(super) fn report_file(&mut self, file: File) {
+        for skip in 0..self.count(file) {
+            let slot = self.0.nth(of_files(file, file), skip).expect("it was counted");
+            self.0.update(slot, |held| held.is_unreported = true);
+        }
+    }
+
+    /// The number of unreported locks.
+    pub(super) fn unreported(&self) -> u32 {
+        self.0.count(Key::Unreported(File::MIN)..=Key::Unreported(File::MAX))
+    }
+
+    /// The next unreported lock of a file, or of any file. It counts as reported from now on.
+    pub(super) fn next_to_report(&mut self, file: Option<File>) -> Option<FileLock> {
+        let (first, last) = (file.unwrap_or(File::MIN), file.unwrap_or(File::MAX));
+        let slot = self.0.first(Key::Unreported(first)..=Key::Unreported(last))?;
+        self.0.update(slot, |held| held.is_unreported = false);
+        Some(self.0[slot].lock)
     }
 }
 
@@ -187,9 +283,8 @@ impl<'m> Table<'m> {
 mod tests {
     extern crate std;
 
-    use super::{Full, Table};
-    use crate::arena::Arena;
-    use crate::arena::tests::region;
+    use super::{Full, MountTable};
+    use crate::arena::tests::carved;
     use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
     use crate::format::{ClientId, Ino};
     use proptest::prelude::*;
@@ -197,12 +292,6 @@ mod tests {
     use std::vec::Vec;
 
     const BYTES: u64 = 12;
-
-    fn table(locks: u32) -> Table<'static> {
-        let mut measure = Arena::measuring();
-        let _ = Table::carve(&mut measure, locks).unwrap();
-        Table::carve(&mut Arena::new(region(measure.bytes_used())).unwrap(), locks).unwrap()
-    }
 
     /// The last byte stands for the end of all files.
     fn span(first: u64, last: u64) -> Span {
@@ -228,7 +317,7 @@ mod tests {
     /// What each owner has of each byte: the reference.
     type Bytes = BTreeMap<(File, Owner, u64), Kind>;
 
-    fn bytes_of(table: &Table<'_>) -> Bytes {
+    fn bytes_of(table: &MountTable<'_>) -> Bytes {
         let mut bytes = Bytes::new();
         for lock in table.all() {
             for byte in lock.span.first..=lock.span.last.min(BYTES - 1) {
@@ -252,7 +341,7 @@ mod tests {
         /// room changes nothing.
         #[test]
         fn a_table_is_what_each_owner_has_of_each_byte(steps in steps(), room in 4..40u32) {
-            let mut table = table(room);
+            let mut table = carved(|arena| MountTable::carve(arena, room));
             let mut model = Bytes::new();
             for (lock, takes) in steps {
                 let mut next = model.clone();
@@ -266,7 +355,7 @@ mod tests {
                         && (**kind == Kind::Exclusive || lock.kind == Kind::Exclusive)
                 });
                 prop_assert_eq!(table.obstacle(&lock).is_some(), obstacle.is_some());
-                let done = if takes { table.take(&lock) } else { table.give(&lock) };
+                let done = if takes { table.take(&lock, 0) } else { table.give(&lock) };
                 prop_assert_eq!(done, if runs(&next) > room as usize { Err(Full) } else { Ok(()) });
                 if done.is_ok() {
                     model = next;
@@ -274,7 +363,7 @@ mod tests {
                 prop_assert_eq!(bytes_of(&table), model.clone());
                 prop_assert_eq!(table.len() as usize, runs(&model));
             }
-            table.drop_client(ClientId(1));
+            while table.pop_of_client(ClientId(1)).is_some() {}
             model.retain(|(_, owner, _), _| owner.client != ClientId(1));
             prop_assert_eq!(bytes_of(&table), model);
         }

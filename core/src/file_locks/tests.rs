@@ -6,18 +6,21 @@
 
 extern crate std;
 
-use super::client::{AskId, DOUBT, FileLockClient, Outcome, Want};
+use super::client::{AskId, DOUBT, FileLockClient, Outcome, Quotas, Tables, Want};
 use super::server::FileLockServer;
 use super::{Ask, Family, File, FileLock, Kind, Message, Owner, Span, Tell, client, server};
-use crate::arena::Arena;
-use crate::arena::tests::region;
+use crate::arena::tests::carved;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
+use crate::node::More;
+use crate::quota::Quota;
 use outrider_hal::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::format;
 use std::string::String;
 use std::vec::Vec;
+
+mod limits;
 
 const MOUNTS: usize = 3;
 const OWNERS: u64 = 4;
@@ -25,20 +28,15 @@ const FILES: u64 = 3;
 const BYTES: u64 = 6;
 
 const SERVER: server::Limits = server::Limits { locks: 24, waits: 9, files: 4 };
-const CLIENT: client::Limits = client::Limits { locks: 14, files: 2 };
+const QUOTAS: Quotas = Quotas { locks: Quota { total: 14 }, waiters: Quota { total: 14 } };
+const CLIENT: client::Limits = client::Limits { large: QUOTAS, small: QUOTAS, files: 2 };
 
-fn new_server() -> FileLockServer<'static> {
-    let mut measure = Arena::measuring();
-    let _ = FileLockServer::carve(&mut measure, &SERVER).unwrap();
-    let mut arena = Arena::new(region(measure.bytes_used())).unwrap();
-    FileLockServer::carve(&mut arena, &SERVER).unwrap()
+fn new_server(limits: &server::Limits) -> FileLockServer<'static> {
+    carved(|arena| FileLockServer::carve(arena, limits))
 }
 
-fn new_client() -> FileLockClient<'static> {
-    let mut measure = Arena::measuring();
-    let _ = FileLockClient::carve(&mut measure, &CLIENT).unwrap();
-    let mut arena = Arena::new(region(measure.bytes_used())).unwrap();
-    FileLockClient::carve(&mut arena, &CLIENT).unwrap()
+fn new_client(limits: &client::Limits) -> FileLockClient<'static> {
+    carved(|arena| FileLockClient::carve(arena, limits))
 }
 
 /// Numbers that follow from a seed.
@@ -104,7 +102,7 @@ impl World {
     fn new(seed: u64, mixes: bool) -> World {
         let mount = |id| Mount {
             id: ClientId(id),
-            locks: new_client(),
+            locks: new_client(&CLIENT),
             is_up: false,
             owes_report: false,
             asks: false,
@@ -112,7 +110,7 @@ impl World {
             down: VecDeque::new(),
             calls: BTreeMap::new(),
         };
-        let mut leader = new_server();
+        let mut leader = new_server(&SERVER);
         leader.recovered();
         let mounts = (1..=MOUNTS as u64).map(mount).collect();
         let (dice, has) = (Dice(seed), BTreeMap::new());
@@ -159,7 +157,7 @@ impl World {
         }
         self.ids += 1;
         let mount = &mut self.mounts[at];
-        mount.locks.begin(AskId(self.ids), want, &lock).unwrap();
+        mount.locks.begin(AskId(self.ids), 0, want, &lock).unwrap();
         mount.calls.insert(owner, Call { id: self.ids, want, lock });
     }
 
@@ -203,7 +201,7 @@ impl World {
         let mount = &mut self.mounts[at];
         if !mount.is_up {
             (mount.is_up, mount.asks) = (true, false);
-            mount.locks.handle_leader(!self.is_old);
+            mount.locks.handle_leader(if self.is_old { Tables::None } else { Tables::Small });
         }
     }
 
@@ -220,7 +218,7 @@ impl World {
         self.ids += 1;
         let mount = &mut self.mounts[at];
         mount.id = ClientId(100 + self.ids);
-        mount.locks = new_client();
+        mount.locks = new_client(&CLIENT);
         (mount.is_up, mount.owes_report) = (false, false);
         mount.up.clear();
         mount.down.clear();
@@ -292,10 +290,29 @@ impl World {
             mount.down.push_back(Down::Answer(told));
         }
         self.recover();
+        if self.leader.step() == More::No && !self.leader.is_recovering() && self.leader.has_waits()
+        {
+            (1..=FILES).try_for_each(|ino| self.check_waiters(Ino(ino)))?;
+        }
         let mount = &mut self.mounts[at];
         if mount.is_up {
             let told = self.leader.poll_message(mount.id);
             mount.down.extend(told.map(Down::Tell));
+        }
+        Ok(())
+    }
+
+    /// Each waiter is blocked by a lock, by an earlier waiter, or by a mount that has yet to yield.
+    fn check_waiters(&self, ino: Ino) -> Result<(), String> {
+        let known: Vec<_> = self.leader.holders(ino, 0).collect();
+        for (at, waiter) in known.iter().enumerate().filter(|(_, it)| it.what == Ask::Wait) {
+            let blocks = |other: &Message<Ask>| match other.what {
+                Ask::Alone => other.lock.file == waiter.lock.file,
+                _ => other.lock.excludes(&waiter.lock),
+            };
+            if !known[..at].iter().any(blocks) {
+                return Err(format!("{waiter:?} waits for nothing: {known:?}"));
+            }
         }
         Ok(())
     }
@@ -338,7 +355,7 @@ impl World {
     /// The lock's owner begins to try for it.
     fn try_lock(&mut self, at: usize, lock: FileLock) {
         self.ids += 1;
-        self.mounts[at].locks.begin(AskId(self.ids), Want::Try, &lock).unwrap();
+        self.mounts[at].locks.begin(AskId(self.ids), 0, Want::Try, &lock).unwrap();
         self.mounts[at].calls.insert(lock.owner.id, Call { id: self.ids, want: Want::Try, lock });
     }
 
@@ -464,7 +481,7 @@ fn close_awaits_leader() -> bool {
     world.settle();
     assert_eq!(world.leader.held().count(), 1);
     // What is given up later doesn't keep it.
-    world.mounts[0].locks.begin(AskId(9), Want::Give, &byte(5, 11)).unwrap();
+    world.mounts[0].locks.begin(AskId(9), 0, Want::Give, &byte(5, 11)).unwrap();
     waits && world.mounts[0].locks.has_closed(closing, true)
 }
 

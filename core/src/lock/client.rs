@@ -48,7 +48,7 @@
 
 use super::table::Table;
 use super::{LockName, Mode, Refusal};
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::key::Key;
 use crate::format::{Seq, Term};
 use crate::list::{Link, List, NONE};
@@ -197,8 +197,8 @@ struct Lock {
     users: [u32; 3],
     /// Holds that wait.
     waiters: List,
-    /// How many of them want to write.
-    writers_waiting: u32,
+    /// How many of them there are, by mode and class.
+    waiting: [[u32; 3]; 3],
     refresh: u64,
     /// The newest transaction in which an item under it was dirtied.
     dirty: Seq,
@@ -220,7 +220,7 @@ impl Lock {
         revoke: None,
         users: [0; 3],
         waiters: List::EMPTY,
-        writers_waiting: 0,
+        waiting: [[0; 3]; 3],
         refresh: 0,
         dirty: Seq(0),
         buffered: false,
@@ -247,6 +247,22 @@ impl Lock {
         drained.covers(wanted)
     }
 
+    fn has_waiting_writer(&self) -> bool {
+        self.waiting[Mode::Write.index()] != [0; 3]
+    }
+
+    /// How many waiters it admits.
+    fn admissible(&self) -> u32 {
+        let mut count = 0;
+        for mode in Mode::USED {
+            for class in [Class::Ordinary, Class::Notified, Class::Pages] {
+                let waiting = self.waiting[mode.index()][class as usize];
+                count += if waiting > 0 && self.admits(mode, class) { waiting } else { 0 };
+            }
+        }
+        count
+    }
+
     /// Users that hold more than `to`.
     fn users_beyond(&self, to: Mode) -> bool {
         Mode::USED.iter().any(|mode| self.users[mode.index()] > 0 && !to.covers(*mode))
@@ -270,7 +286,7 @@ impl Lock {
     /// What the operations that wait need to be granted, the first of them at least.
     fn needs(&self, first: Mode) -> Mode {
         let combined =
-            if first == Mode::Read && self.writers_waiting > 0 { Mode::Write } else { first };
+            if first == Mode::Read && self.has_waiting_writer() { Mode::Write } else { first };
         // Covered, it waits for the lease, or for a revoke to end.
         if self.mode.covers(first) { Mode::Null } else { combined }
     }
@@ -365,34 +381,34 @@ pub struct LockClient<'m> {
     /// Older copies hold under no lock.
     copies_since: Epoch,
     table: Table<'m>,
-    locks: &'m mut [Lock],
+    locks: LazyVec<'m, Lock>,
     /// [`Limits::holds_per_op`] for each operation.
-    holds: &'m mut [Hold],
-    ops: &'m mut [Op],
+    holds: LazyVec<'m, Hold>,
+    ops: LazyVec<'m, Op>,
     /// In `Lock::waiters` or `starved`.
-    in_waiters: &'m mut [Link],
+    in_waiters: LazyVec<'m, Link>,
     /// Holds in line for a slot.
     starved: List,
     /// In `ready`.
-    in_ready: &'m mut [Link],
+    in_ready: LazyVec<'m, Link>,
     /// Operations that need no longer wait.
     ready: List,
-    in_idle: &'m mut [Link],
+    in_idle: LazyVec<'m, Link>,
     /// Idle locks, the longest idle first.
     idle: List,
-    in_outbox: &'m mut [Link],
+    in_outbox: LazyVec<'m, Link>,
     /// Locks with a message due.
     outbox: List,
-    in_actions: &'m mut [Link],
+    in_actions: LazyVec<'m, Link>,
     /// Locks with an action due: which follows from the phase.
     actions: List,
-    in_revoking: &'m mut [Link],
+    in_revoking: LazyVec<'m, Link>,
     /// Locks with a revoke.
     revoking: List,
-    in_timed: &'m mut [Link],
+    in_timed: LazyVec<'m, Link>,
     /// Locks in grace, still believed in, or to be asked for again.
     timed: List,
-    in_recalls: &'m mut [Link],
+    in_recalls: LazyVec<'m, Link>,
     /// Locks under which something is believed that is to be forgotten.
     recalls: List,
     /// Recalls given out.
@@ -416,24 +432,24 @@ impl<'m> LockClient<'m> {
             refresh: 0,
             copies_since: Epoch(0),
             table: Table::carve(arena, locks)?,
-            locks: arena.slice(locks, |_| Lock::FREE)?,
-            holds: arena.slice(holds, |_| Hold::FREE)?,
-            ops: arena.slice(limits.ops, |_| Op { waits: NONE, result: Ok(()) })?,
-            in_waiters: arena.slice(holds, |_| Link::FREE)?,
+            locks: arena.lazy(locks)?,
+            holds: arena.lazy(holds)?,
+            ops: arena.lazy(limits.ops)?,
+            in_waiters: arena.lazy(holds)?,
             starved: List::EMPTY,
-            in_ready: arena.slice(limits.ops, |_| Link::FREE)?,
+            in_ready: arena.lazy(limits.ops)?,
             ready: List::EMPTY,
-            in_idle: arena.slice(locks, |_| Link::FREE)?,
+            in_idle: arena.lazy(locks)?,
             idle: List::EMPTY,
-            in_outbox: arena.slice(locks, |_| Link::FREE)?,
+            in_outbox: arena.lazy(locks)?,
             outbox: List::EMPTY,
-            in_actions: arena.slice(locks, |_| Link::FREE)?,
+            in_actions: arena.lazy(locks)?,
             actions: List::EMPTY,
-            in_revoking: arena.slice(locks, |_| Link::FREE)?,
+            in_revoking: arena.lazy(locks)?,
             revoking: List::EMPTY,
-            in_timed: arena.slice(locks, |_| Link::FREE)?,
+            in_timed: arena.lazy(locks)?,
             timed: List::EMPTY,
-            in_recalls: arena.slice(locks, |_| Link::FREE)?,
+            in_recalls: arena.lazy(locks)?,
             recalls: List::EMPTY,
             recalled: 0,
             believed_until: Instant(0),
@@ -475,6 +491,7 @@ impl<'m> LockClient<'m> {
         class: Class,
     ) -> Result<Acquired, Refused> {
         assert!(mode != Mode::Null, "null can't be acquired");
+        self.grow_ops(op);
         if let Some(index) = self.find_hold(op, &name) {
             let hold = self.holds[index as usize];
             match hold.state {
@@ -497,13 +514,13 @@ impl<'m> LockClient<'m> {
         self.holds[index as usize] = hold;
         self.ops[op.0 as usize].waits = index;
         if !self.queue_hold(now, index) {
-            self.starved.push_back(self.in_waiters, index);
+            self.starved.push_back(&mut self.in_waiters, index);
             self.give_back_idle(now);
         }
         if self.ops[op.0 as usize].waits != NONE {
             return Ok(Acquired::Waiting);
         }
-        self.ready.exclude(self.in_ready, op.0);
+        self.ready.exclude(&mut self.in_ready, op.0);
         let lock = self.holds[index as usize].lock;
         Ok(Acquired::Held { refresh: self.locks[lock as usize].refresh })
     }
@@ -521,13 +538,15 @@ impl<'m> LockClient<'m> {
         for index in self.op_holds(op) {
             self.drop_hold(now, index);
         }
-        self.ready.exclude(self.in_ready, op.0);
+        if (op.0 as usize) < self.ops.len() {
+            self.ready.exclude(&mut self.in_ready, op.0);
+        }
         self.trim(now);
     }
 
     /// The next operation that need not wait any longer: it holds the lock now, or can't have it.
     pub fn poll_ready(&mut self) -> Option<(OpId, Result<(), Refused>)> {
-        let op = self.ready.pop_front(self.in_ready)?;
+        let op = self.ready.pop_front(&mut self.in_ready)?;
         Some((OpId(op), self.ops[op as usize].result))
     }
 
@@ -555,7 +574,7 @@ impl<'m> LockClient<'m> {
         self.durable = self.durable.max(seq);
         let mut next = self.revoking.front();
         while let Some(slot) = next {
-            next = List::next(self.in_revoking, slot);
+            next = List::next(&self.in_revoking, slot);
             // What is still dirty was dirtied after the transaction began: another one is needed.
             if let Some(Revoke { phase: Phase::Emptying { told }, .. }) =
                 &mut self.locks[slot as usize].revoke
@@ -588,7 +607,7 @@ impl<'m> LockClient<'m> {
             if !lock.mode.reads() {
                 lock.belief = Belief::NONE;
             }
-            self.revoking.remove(self.in_revoking, slot);
+            self.revoking.remove(&mut self.in_revoking, slot);
         }
         self.advance(now, slot);
         self.trim(now);
@@ -598,7 +617,7 @@ impl<'m> LockClient<'m> {
     pub fn handle_timeout(&mut self, now: Instant) {
         let mut next = self.timed.front();
         while let Some(slot) = next {
-            next = List::next(self.in_timed, slot);
+            next = List::next(&self.in_timed, slot);
             let lock = &mut self.locks[slot as usize];
             if lock.retry_at.is_some_and(|at| at <= now) {
                 lock.retry_at = None;
@@ -614,7 +633,7 @@ impl<'m> LockClient<'m> {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = self
             .timed
-            .iter(self.in_timed)
+            .iter(&self.in_timed)
             .filter_map(|slot| self.next_time(&self.locks[slot as usize]));
         times.min()
     }
@@ -637,7 +656,7 @@ impl<'m> LockClient<'m> {
 
     /// The next thing for the owner to do.
     pub fn poll_action(&mut self) -> Option<Action> {
-        let slot = self.actions.pop_front(self.in_actions)?;
+        let slot = self.actions.pop_front(&mut self.in_actions)?;
         let name = self.table.name(slot).expect("a lock that is being given back");
         let revoke = self.locks[slot as usize].revoke.expect("a lock that is being given back");
         match revoke.phase {
@@ -651,7 +670,7 @@ impl<'m> LockClient<'m> {
 
     /// All locks, for status.
     pub fn views(&self) -> impl Iterator<Item = View> + '_ {
-        (0..self.table.slots()).filter_map(|slot| {
+        (0..self.table.slots_end()).filter_map(|slot| {
             let lock = &self.locks[slot as usize];
             Some(View {
                 name: self.table.name(slot)?,
@@ -689,7 +708,7 @@ impl<'m> LockClient<'m> {
             }
             None => {
                 lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, hearing });
-                self.revoking.push_back(self.in_revoking, slot);
+                self.revoking.push_back(&mut self.in_revoking, slot);
             }
         }
         self.advance(now, slot);
@@ -715,14 +734,14 @@ impl<'m> LockClient<'m> {
             match phase {
                 Phase::Grace { .. } | Phase::Recalling | Phase::Emptying { told: false } => {}
                 Phase::Unmapping => {
-                    self.actions.exclude(self.in_actions, slot);
+                    self.actions.exclude(&mut self.in_actions, slot);
                 }
                 Phase::Emptying { told: true } => {
-                    self.actions.include(self.in_actions, slot);
+                    self.actions.include(&mut self.in_actions, slot);
                 }
                 Phase::Dropping => {
                     revoke.disturbed = false;
-                    self.actions.include(self.in_actions, slot);
+                    self.actions.include(&mut self.in_actions, slot);
                 }
             }
         }
@@ -756,17 +775,20 @@ impl<'m> LockClient<'m> {
 
     /// Admits, of those in line for the lock, all that can be.
     fn admit_waiters(&mut self, now: Instant, slot: u32) {
-        if self.is_suspended(now) {
-            return;
-        }
-        let mut next = self.locks[slot as usize].waiters.front();
-        while let Some(index) = next {
-            next = List::next(self.in_waiters, index);
+        let lock = &self.locks[slot as usize];
+        let Some(last) = lock.waiters.back().filter(|_| !self.is_suspended(now)) else { return };
+        // Neither a new waiter nor one that passes the others causes a walk over the queue.
+        let (mut left, last_hold) = (lock.admissible(), &self.holds[last as usize]);
+        let is_only_last = left == 1 && lock.admits(last_hold.mode, last_hold.class);
+        let mut next = if is_only_last { Some(last) } else { lock.waiters.front() };
+        while let Some(index) = next.filter(|_| left > 0) {
+            next = List::next(&self.in_waiters, index);
             let Hold { mode, class, .. } = self.holds[index as usize];
             let lock = &mut self.locks[slot as usize];
             if !lock.admits(mode, class) {
                 continue;
             }
+            left -= 1;
             lock.users[mode.index()] += 1;
             if class == Class::Pages {
                 lock.pages.begin_read(mode);
@@ -782,7 +804,7 @@ impl<'m> LockClient<'m> {
             self.holds[index as usize] = Hold { state: HoldState::Using, ..hold };
             let op = index / self.limits.holds_per_op;
             self.ops[op as usize].result = Ok(());
-            self.ready.include(self.in_ready, op);
+            self.ready.include(&mut self.in_ready, op);
         }
     }
 
@@ -820,7 +842,7 @@ impl<'m> LockClient<'m> {
             let wanting = self.starved.len() > self.revoking.len();
             let room = self.table.used() < self.table.slots();
             if let Some(index) = self.starved.front().filter(|_| room) {
-                self.starved.remove(self.in_waiters, index);
+                self.starved.remove(&mut self.in_waiters, index);
                 assert!(self.queue_hold(now, index), "there is room");
             } else if (self.idle.len() > self.limits.idle || wanting) && !self.idle.is_empty() {
                 self.give_back_idle(now);
@@ -833,30 +855,31 @@ impl<'m> LockClient<'m> {
     /// Puts a hold that is in no list in line for its lock, and admits it if it can be. Says
     /// whether there was a slot for the lock.
     fn queue_hold(&mut self, now: Instant, index: u32) -> bool {
-        let Hold { name, mode, .. } = self.holds[index as usize];
+        let Hold { name, mode, class, .. } = self.holds[index as usize];
         let Some(slot) = self.table.find(&name).or_else(|| self.table.insert(name)) else {
             return false;
         };
+        self.grow_locks(slot);
         let hold = &mut self.holds[index as usize];
         hold.state = HoldState::Waiting;
         hold.lock = slot;
         let lock = &mut self.locks[slot as usize];
-        lock.waiters.push_back(self.in_waiters, index);
-        lock.writers_waiting += u32::from(mode == Mode::Write);
+        lock.waiters.push_back(&mut self.in_waiters, index);
+        lock.waiting[mode.index()][class as usize] += 1;
         self.advance(now, slot);
         true
     }
 
     /// Takes a hold out of its line and frees it.
     fn unqueue_hold(&mut self, index: u32) {
-        let Hold { state, lock, mode, .. } = self.holds[index as usize];
+        let Hold { state, lock, mode, class, .. } = self.holds[index as usize];
         match state {
             HoldState::Waiting => {
                 let lock = &mut self.locks[lock as usize];
-                lock.waiters.remove(self.in_waiters, index);
-                lock.writers_waiting -= u32::from(mode == Mode::Write);
+                lock.waiters.remove(&mut self.in_waiters, index);
+                lock.waiting[mode.index()][class as usize] -= 1;
             }
-            HoldState::Starved => self.starved.remove(self.in_waiters, index),
+            HoldState::Starved => self.starved.remove(&mut self.in_waiters, index),
             HoldState::Free | HoldState::Using => unreachable!("is in no line"),
         }
         self.holds[index as usize] = Hold::FREE;
@@ -892,9 +915,36 @@ impl<'m> LockClient<'m> {
         }
     }
 
+    /// Initialises the entries of operations up to this one.
+    fn grow_ops(&mut self, op: OpId) {
+        let ops = op.0 as usize + 1;
+        let holds = ops * self.limits.holds_per_op as usize;
+        self.ops.grow_to(ops, || Op { waits: NONE, result: Ok(()) });
+        self.in_ready.grow_to(ops, || Link::FREE);
+        self.holds.grow_to(holds, || Hold::FREE);
+        self.in_waiters.grow_to(holds, || Link::FREE);
+    }
+
+    /// Initialises the entries of locks up to this slot.
+    fn grow_locks(&mut self, slot: u32) {
+        let len = slot as usize + 1;
+        self.locks.grow_to(len, || Lock::FREE);
+        for links in [
+            &mut self.in_idle,
+            &mut self.in_outbox,
+            &mut self.in_actions,
+            &mut self.in_revoking,
+            &mut self.in_timed,
+            &mut self.in_recalls,
+        ] {
+            links.grow_to(len, || Link::FREE);
+        }
+    }
+
+    /// The holds of an operation; none if it has never acquired a lock.
     fn op_holds(&self, op: OpId) -> core::ops::Range<u32> {
         let first = op.0 * self.limits.holds_per_op;
-        first..first + self.limits.holds_per_op
+        first..(first + self.limits.holds_per_op).min(self.holds.len() as u32)
     }
 
     fn find_hold(&self, op: OpId, name: &LockName) -> Option<u32> {

@@ -5,20 +5,18 @@
 //! What this module deliberately doesn't know: what is kept in a slot.
 
 use super::LockName;
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::list::NONE;
 
 /// Slots of locks, found by name.
 pub(super) struct Table<'m> {
     /// Name of the lock in each slot.
-    names: &'m mut [Option<LockName>],
+    names: LazyVec<'m, Option<LockName>>,
     /// The slot behind each in its chain, or in the list of free slots.
-    chain: &'m mut [u32],
+    chain: LazyVec<'m, u32>,
     /// First slot of each chain; a power of two of them.
     buckets: &'m mut [u32],
-    /// Slots that were taken since all were free; the others are free too, and in no list.
-    touched: u32,
-    /// First free slot of those.
+    /// The first free slot below [`slots_end`](Self::slots_end).
     free: u32,
     used: u32,
 }
@@ -27,10 +25,9 @@ impl<'m> Table<'m> {
     /// A table of this many slots, at least 1.
     pub(super) fn carve(arena: &mut Arena<'m>, slots: u32) -> Result<Table<'m>, ArenaFull> {
         Ok(Table {
-            names: arena.slice(slots, |_| None)?,
-            chain: arena.slice(slots, |_| NONE)?,
-            buckets: arena.slice(slots.next_power_of_two(), |_| NONE)?,
-            touched: 0,
+            names: arena.lazy(slots)?,
+            chain: arena.lazy(slots)?,
+            buckets: arena.slice((slots / 2).next_power_of_two(), |_| NONE)?,
             free: NONE,
             used: 0,
         })
@@ -38,9 +35,10 @@ impl<'m> Table<'m> {
 
     /// Frees all slots. Work: the chains, and the slots that were taken since it was done last.
     pub(super) fn clear(&mut self) {
-        self.names[..self.touched as usize].fill(None);
+        self.names.clear();
+        self.chain.clear();
         self.buckets.fill(NONE);
-        (self.touched, self.free, self.used) = (0, NONE, 0);
+        (self.free, self.used) = (NONE, 0);
     }
 
     pub(super) fn used(&self) -> u32 {
@@ -48,12 +46,17 @@ impl<'m> Table<'m> {
     }
 
     pub(super) fn slots(&self) -> u32 {
+        self.names.capacity() as u32
+    }
+
+    /// All slots that have been used since the table was cleared are below this one.
+    pub(super) fn slots_end(&self) -> u32 {
         self.names.len() as u32
     }
 
     /// Name of the lock in the slot.
     pub(super) fn name(&self, slot: u32) -> Option<LockName> {
-        self.names[slot as usize]
+        self.names.get(slot as usize).copied().flatten()
     }
 
     fn bucket(&self, name: &LockName) -> usize {
@@ -77,10 +80,12 @@ impl<'m> Table<'m> {
     pub(super) fn insert(&mut self, name: LockName) -> Option<u32> {
         assert!(self.find(&name).is_none(), "a lock has one slot");
         let slot = match self.free {
-            NONE if self.touched == self.slots() => return None,
+            NONE if self.slots_end() == self.slots() => return None,
             NONE => {
-                self.touched += 1;
-                self.touched - 1
+                let slot = self.slots_end();
+                self.names.grow_to(slot as usize + 1, || None);
+                self.chain.grow_to(slot as usize + 1, || NONE);
+                slot
             }
             free => {
                 self.free = self.chain[free as usize];

@@ -42,6 +42,8 @@ pub enum ServerEvent {
     JournalDamaged(ClientId),
     /// Two clients call their machines the same, and both are there.
     Namesakes(ClientId, ClientId),
+    /// A client is being evicted because its file locks do not fit into this server's tables.
+    FileLocksOverflow(ClientId),
     /// A client has not done what it was asked to merge, or not as it must be done
     /// ([`ErrorCode::Invalid`]), or was not heard of ([`ErrorCode::NotConnected`]).
     CompactionFailed(ClientId, ErrorCode),

@@ -7,12 +7,11 @@
 //!   is durable.
 //! * What an evicted client's programs held is free when the eviction is durable, as its cluster
 //!   locks are. What they may still write in place stays locked by those.
-//!
-//! What this module deliberately doesn't know: who may have which lock.
 
-use super::Server;
 use super::locks::Breach;
 use super::members::Standing;
+use super::{Server, ServerEvent};
+use crate::file_locks::server::Violation;
 use crate::file_locks::{Ask, Message};
 use crate::format::wire::message::{
     FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome, ServerAnswer,
@@ -21,6 +20,7 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino};
 use crate::net::{SessionId, Ticket};
+use crate::node::More;
 use heapless::Vec;
 
 /// Messages of one request.
@@ -45,7 +45,11 @@ impl Server<'_> {
         let mut told = Records::new();
         for record in asked {
             let message = Message::parse(record).map_err(|_| Breach)?;
-            let answer = self.office.file_locks.handle(client, &message).map_err(|_| Breach)?;
+            let answer = self.office.file_locks.handle(client, &message);
+            if answer == Err(Violation::NoRoom) {
+                self.events.push(ServerEvent::FileLocksOverflow(client));
+            }
+            let answer = answer.map_err(|_| Breach)?;
             if message.what == Ask::Reported {
                 self.owes_no_file_locks(client);
             }
@@ -92,15 +96,20 @@ impl Server<'_> {
     }
 
     /// Decides what could not be decided before, and tells clients what follows.
-    pub(super) fn step_file_locks(&mut self) {
+    pub(super) fn step_file_locks(&mut self) -> More {
         let locks = &mut self.office.file_locks;
         let owes = self.office.members.all().iter().any(|member| member.owes_file_locks);
         if locks.is_recovering() && !owes {
             locks.recovered();
         }
-        if !locks.has_waits() {
-            return;
+        let more = locks.step();
+        if locks.has_messages() {
+            self.send_file_locks();
         }
+        more
+    }
+
+    fn send_file_locks(&mut self) {
         for at in 0..self.office.members.all().len() {
             let client = self.office.members.all()[at].client;
             let Some(session) = self.sessions.find(client) else { continue };

@@ -2,6 +2,7 @@
 
 use crate::block;
 use crate::btree::{CREATES_PER_UPDATE, PINS_PER_READ, PINS_PER_UPDATE};
+use crate::file_locks;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::super_block::ClusterLimits;
 use crate::lock;
@@ -28,6 +29,8 @@ pub struct ServerLimits {
     pub run_blocks: u64,
     /// Locks.
     pub locks: lock::server::Limits,
+    /// File locks: small tables, unless the platform has virtual memory and asks for large ones.
+    pub file_locks: file_locks::server::Limits,
     /// Readers of older roots at a time, each of which has a connection of its own.
     pub readers_max: u16,
 }
@@ -128,6 +131,7 @@ impl ServerLimits {
                 entries_high: cluster.locks.get(),
                 reclaims: 64,
             },
+            file_locks: file_locks::server::Limits::SMALL,
             readers_max,
         }
     }

@@ -27,7 +27,7 @@ use super::transfers::RETRIES_MAX;
 use super::{Phase, Server};
 use crate::arena::Arena;
 use crate::block::Cache;
-use crate::file_locks::{self, server::FileLockServer};
+use crate::file_locks::server::FileLockServer;
 use crate::format::quorum::Slot;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq, Term};
@@ -121,7 +121,7 @@ impl<'m> Office<'m> {
             table: Table::carve(arena, limits)?,
             members: Members::carve(arena, clients_max.into())?,
             locks: Locks::carve(arena, &limits.locks, clients_max, session.answers_max)?,
-            file_locks: FileLockServer::carve(arena, &file_locks::server::Limits::STANDARD)?,
+            file_locks: FileLockServer::carve(arena, &limits.file_locks)?,
             orphans: Orphans::carve(arena, clients_max.into())?,
             readers: Readers::carve(arena, limits)?,
             cards: Cards::carve(arena, clients_max.into())?,

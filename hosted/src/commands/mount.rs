@@ -53,8 +53,10 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::host::{clock_ms, machine};
 use outrider_hosted::last_word::LastWord;
-use outrider_hosted::memory::{keep_resident, region, serve_reclaim, share_heap};
-use outrider_hosted::mount::{DataDevice, FrontEnd, Leave, MountOptions, NoServer, Piece};
+use outrider_hosted::memory::{keep_resident, measured_region, serve_reclaim, share_heap};
+use outrider_hosted::mount::{
+    DataDevice, FrontEnd, Leave, LimitLog, MountOptions, NoServer, Piece,
+};
 use outrider_hosted::mounts::enter_namespace;
 use outrider_hosted::mounts::marker::Marker;
 use outrider_hosted::net::TcpNetwork;
@@ -342,6 +344,9 @@ struct Watch {
     /// Since when there is none.
     alone: Option<Instant>,
     failing: bool,
+    limits: LimitLog,
+    /// Lines about limits, to be logged outside the core's lock.
+    warnings: Vec<String>,
     syncs: SyncQueue,
 }
 
@@ -349,6 +354,8 @@ impl Owner<Node<'static>> for Watch {
     fn collect(&mut self, now: Instant, node: &mut Node<'static>) -> Next {
         self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
         self.recalls.extend(std::iter::from_fn(|| node.poll_recall()));
+        let reached = std::iter::from_fn(|| node.poll_limit());
+        self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         let new = Known::of(node);
         let state = new.state;
         self.alone = match state {
@@ -384,6 +391,7 @@ impl Owner<Node<'static>> for Watch {
     fn deliver(&mut self) {
         self.tell_witness();
         self.syncs.deliver();
+        self.warnings.drain(..).for_each(|line| warn(&line));
         let Some(front) = self.front.get() else { return };
         front.allow_transfers(self.leave);
         front.recall(self.recalls.drain(..));
@@ -532,6 +540,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         syncs: SyncQueue::new(syncs, parsed.sync_timeout),
         alone: None,
         failing: false,
+        limits: LimitLog::default(),
+        warnings: Vec::new(),
     };
     let runner = Runner::start(pump, bell, watch).map_err(failed)?;
     let handle = runner.handle();
@@ -685,7 +695,7 @@ fn carve(
     let mut measure = Arena::measuring();
     Node::carve(&mut measure, &limits, config).map_err(refused)?;
     HostedPump::<Node<'static>>::measure(&pump, &mut measure).map_err(full)?;
-    let region = region(measure.bytes_used()).map_err(|_| full(ArenaFull))?;
+    let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
     let mut arena = Arena::new(region).map_err(full)?;
     let node = Node::carve(&mut arena, &limits, config).map_err(refused)?;
     let network = TcpNetwork::new().map_err(|error| system(path, "mount", &error))?;

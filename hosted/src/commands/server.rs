@@ -41,7 +41,7 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fence::{Fencing, fencer, is_program};
 use outrider_hosted::host::{self, FileLock, SlotLock, lock_in_file, machine};
 use outrider_hosted::late_writes::held_for;
-use outrider_hosted::memory::region;
+use outrider_hosted::memory::measured_region;
 use outrider_hosted::net::{TcpNetwork, allow_connections};
 use outrider_hosted::node::{HostedPump, Next, Owner, Runner};
 use outrider_hosted::pause::watch_or_tell;
@@ -366,7 +366,8 @@ fn carve(
     network: TcpNetwork,
 ) -> Result<HostedPump<Node>, Failure> {
     let name = path.display();
-    let limits = ServerLimits::of(&config.volume.fields().limits);
+    let file_locks = outrider_core::file_locks::server::Limits::LARGE;
+    let limits = ServerLimits { file_locks, ..ServerLimits::of(&config.volume.fields().limits) };
     // Those that end, and those that make room, are followed a little longer.
     let streams = limits.sessions.slots() + 16;
     let pump = PumpLimits { streams, ..PumpLimits::DEFAULT };
@@ -392,10 +393,10 @@ fn carve(
     let full = |ArenaFull| refused(StartError::Memory);
     let mut measure = Arena::measuring();
     Server::carve(&mut measure, &limits, config).map_err(refused)?;
-    let server_bytes = measure.bytes_used();
+    let server_bytes = measure.bytes_eager();
     HostedPump::<Node>::measure(&pump, &mut measure).map_err(full)?;
-    let bytes = measure.bytes_used();
-    let region = region(bytes).map_err(|_| full(ArenaFull))?;
+    let bytes = measure.bytes_eager();
+    let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
     let mut arena = Arena::new(region).map_err(full)?;
     let server = Server::carve(&mut arena, &limits, config).map_err(refused)?;
     let pump = HostedPump::new(server, device, network, BootClock, pump, &mut arena);
@@ -724,6 +725,10 @@ impl Watch {
             ServerEvent::JournalDamaged(client) => {
                 level = Level::Error;
                 format!("the journal of client {client} is damaged: its last syncs are lost")
+            }
+            ServerEvent::FileLocksOverflow(client) => {
+                level = Level::Warning;
+                format!("evicting client {client}: the server's limit of file locks is reached")
             }
             ServerEvent::Namesakes(one, other) => {
                 level = Level::Warning;

@@ -14,10 +14,11 @@ use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Tally};
 use crate::fuse::{Buffer, Filesystem, Replies, is_dying, verdict};
+use admission::{Queue, Waiting};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
     Answer, Handle as OpenFile, Lent, Op, OpError, Reply, Request, RequestId, Resume, Transfer,
-    Valid, WriteAt,
+    Valid,
 };
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
@@ -31,6 +32,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 
+mod admission;
 mod paging;
 mod telling;
 mod transfers;
@@ -104,31 +106,6 @@ enum What {
     Write { base: Option<u64>, data: Option<Buffer>, through: Option<OpenFile> },
 }
 
-/// A request on its way to the core.
-struct Waiting {
-    id: RequestId,
-    request: Request<Buffer>,
-}
-
-/// Who stands where in the queue. The core keeps a slot for what the dropping of pages waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    /// It may be meant by that, or not.
-    Resizes,
-    WritesPages,
-    Other,
-}
-
-impl Waiting {
-    fn rank(&self) -> Rank {
-        match &self.request.op {
-            Op::Setattr { set, .. } if set.size.is_some() => Rank::Resizes,
-            Op::Write { at: WriteAt::Mapped(_), .. } => Rank::WritesPages,
-            _ => Rank::Other,
-        }
-    }
-}
-
 /// A transfer for which there is no memory yet.
 struct Starved {
     id: RequestId,
@@ -145,7 +122,7 @@ pub struct FrontEnd<H: CoreHandle> {
     replies: OnceLock<Replies>,
     memory: Memory,
     movers: Arc<Movers>,
-    queue: Mutex<VecDeque<Waiting>>,
+    queue: Mutex<Queue>,
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
     interrupts: Interrupts,
@@ -265,16 +242,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         if !failing {
             return;
         }
-        let waiting = std::mem::take(&mut *locked(&self.queue));
-        let mut ended = Vec::new();
-        for waiting in waiting {
-            match waiting.request.op {
-                Op::Release { .. } | Op::Releasedir { .. } => {
-                    locked(&self.queue).push_back(waiting);
-                }
-                _ => ended.push(waiting.id),
-            }
-        }
+        let ended = locked(&self.queue).drain_unless_closing();
         for id in ended {
             self.finish(id, Err(OpError::Interrupted), None);
         }
@@ -362,81 +330,6 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// Hands requests to the core while it takes them, the new one as the last of its rank.
-    fn feed(&self, new: Option<Waiting>) -> Answers {
-        let mut answers = Answers::new();
-        let (mut refused, mut back) = (Vec::new(), Vec::new());
-        let mut queue = locked(&self.queue);
-        if let Some(new) = new {
-            let at = queue.partition_point(|waiting| waiting.rank() <= new.rank());
-            queue.insert(at, new);
-        }
-        let mut at = 0;
-        while let Some(waiting) = queue.remove(at) {
-            match self.submit(waiting, &mut answers) {
-                Submitted::Taken => {}
-                Submitted::Refused(id, error, lent) => refused.push((id, error, lent)),
-                Submitted::Full(waiting, lent) => {
-                    self.tally.note_queued();
-                    back.extend(lent);
-                    queue.insert(at, waiting);
-                    if queue[at].rank() != Rank::Resizes {
-                        break;
-                    }
-                    at += 1;
-                }
-            }
-        }
-        drop(queue);
-        back.into_iter().for_each(|lent| self.give(lent.buf));
-        for (id, error, lent) in refused {
-            self.finish(id, Err(error), lent);
-        }
-        answers
-    }
-
-    fn submit(&self, waiting: Waiting, answers: &mut Answers) -> Submitted {
-        let Waiting { id, request } = waiting;
-        if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Deadly) {
-            return Submitted::Refused(id, OpError::Interrupted, None);
-        }
-        let Ok(lent) = self.lend(&request) else {
-            return Submitted::Full(Waiting { id, request }, None);
-        };
-        let Request { caller, now: time, op, lent: brought } = request;
-        let request = Request { caller, now: time, op, lent };
-        let ((refused, state), said) = self.ask(|core, now| {
-            let refused = core.submit(now, id, request).err();
-            (refused, core.state())
-        });
-        answers.extend(said);
-        let Some(Request { caller, now, op, lent }) = refused else { return Submitted::Taken };
-        match state {
-            MountState::Joining | MountState::Mounted | MountState::Suspended => {
-                let request = Request { caller, now, op, lent: brought };
-                Submitted::Full(Waiting { id, request }, lent)
-            }
-            MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
-                Submitted::Refused(id, OpError::Io, lent)
-            }
-        }
-    }
-
-    /// The memory that the core is lent for a request; an error if it must be waited for.
-    fn lend(&self, request: &Request<Buffer>) -> Result<Option<Lent<Piece>>, NoMemory> {
-        let Some(Lent { buf, len }) = &request.lent else { return Ok(None) };
-        let piece = match request.op {
-            // The core never sees the data of files.
-            Op::Write { .. } => return Ok(None),
-            // What is in the list counts, so it must be no longer than the kernel takes.
-            Op::Readdir { .. } => self.memory.take_within(buf.len()),
-            _ => self.memory.take(buf.len()),
-        };
-        let piece = piece.ok_or(NoMemory)?;
-        piece[..*len].copy_from_slice(&buf[..*len]);
-        Ok(Some(Lent { buf: piece, len: *len }))
-    }
-
     /// Has the core execute a request.
     fn begin(&self, id: RequestId, mut request: Request<Buffer>, counted: Option<Counted>) {
         let what = what(&mut request);
@@ -494,13 +387,10 @@ impl<H: CoreHandle> FrontEnd<H> {
             Some(pending) => pending.signal = Signal::Deadly,
             None => return,
         }
-        let mut queue = locked(&self.queue);
-        let waiting = queue.iter().position(|waiting| waiting.id == id);
-        let waiting = waiting.and_then(|at| queue.remove(at));
-        drop(queue);
-        match waiting {
-            Some(_) => self.finish(id, Err(OpError::Interrupted), None),
-            None => self.enter(|core, now| core.resume(now, id, Resume::Interrupted)),
+        let was_queued = locked(&self.queue).remove(id);
+        match was_queued {
+            true => self.finish(id, Err(OpError::Interrupted), None),
+            false => self.enter(|core, now| core.resume(now, id, Resume::Interrupted)),
         }
     }
 
@@ -644,19 +534,6 @@ impl<H: CoreHandle> FrontEnd<H> {
             _ => self.is_failing().then_some(OpError::Io),
         }
     }
-}
-
-/// There is no memory to lend.
-struct NoMemory;
-
-/// What became of a request that was handed to the core.
-#[expect(clippy::large_enum_variant, reason = "it is passed on at once, and never kept")]
-enum Submitted {
-    Taken,
-    /// It ends with this error; the memory it was lent.
-    Refused(RequestId, OpError, Option<Lent<Piece>>),
-    /// It must wait; the memory it was lent.
-    Full(Waiting, Option<Lent<Piece>>),
 }
 
 /// Everything the core has to say.

@@ -1,18 +1,21 @@
-//! Memory that is lent to requests: bought once, aligned for direct transfers, used again.
+//! Buffers for requests: a pool that is aligned for direct I/O, and the heap beyond it.
 //!
 //! # Invariants
 //!
-//! * It never grows. Who finds none waits until some is given back.
-//! * A piece has its length for life, which is how it finds its way back to its class.
-//!
-//! What this module deliberately doesn't know: what a piece is used for.
+//! * Reads take their buffers from the pool, and wait if it is empty. They hold a buffer only while
+//!   they wait for the device.
+//! * A buffer that is lent to the core may be held for as long as another host keeps a lock. Such
+//!   buffers take at most half of each class, and then come from the heap, so lending never waits
+//!   and never starves reads.
+//! * A piece keeps its length, by which it finds its way back to its class.
 
 use crate::memory::zeroed;
 use outrider_core::client::op::IO_BYTES_MAX;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A piece of lent memory. Its start is aligned to a page.
+/// A buffer. Those of the pool start at a page boundary.
 pub type Piece = &'static mut [u8];
 
 /// What direct transfers want.
@@ -39,6 +42,8 @@ pub(super) fn pieces(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
 #[derive(Debug)]
 pub(super) struct Memory {
     free: Mutex<[Vec<Piece>; CLASSES.len()]>,
+    /// Address and length of the pieces that came from the heap.
+    on_heap: Mutex<BTreeSet<(usize, usize)>>,
 }
 
 impl Memory {
@@ -48,7 +53,7 @@ impl Memory {
         for (class, (bytes, count)) in free.iter_mut().zip(CLASSES) {
             *class = pieces(bytes, count)?;
         }
-        Ok(Memory { free: Mutex::new(free) })
+        Ok(Memory { free: Mutex::new(free), on_heap: Mutex::default() })
     }
 
     fn free(&self) -> MutexGuard<'_, [Vec<Piece>; CLASSES.len()]> {
@@ -64,15 +69,39 @@ impl Memory {
         classes.filter(|((len, _), _)| *len >= bytes).find_map(|(_, pieces)| pieces.pop())
     }
 
-    /// The longest free piece with this many bytes or fewer.
-    pub(super) fn take_within(&self, bytes: usize) -> Option<Piece> {
-        let mut free = self.free();
-        let classes = CLASSES.iter().zip(free.iter_mut()).rev();
-        classes.filter(|((len, _), _)| *len <= bytes).find_map(|(_, pieces)| pieces.pop())
+    fn on_heap(&self) -> MutexGuard<'_, BTreeSet<(usize, usize)>> {
+        self.on_heap.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A piece for the core with this many bytes or more.
+    pub(super) fn lend(&self, bytes: usize) -> Piece {
+        let class = CLASSES.iter().position(|(len, _)| *len >= bytes);
+        let pooled = class.and_then(|class| {
+            let pieces = &mut self.free()[class];
+            if pieces.len() > CLASSES[class].1 / 2 { pieces.pop() } else { None }
+        });
+        pooled.unwrap_or_else(|| {
+            let len = class.map_or(bytes, |class| CLASSES[class].0);
+            let piece = Box::leak(vec![0; len].into_boxed_slice());
+            self.on_heap().insert((piece.as_ptr().addr(), len));
+            piece
+        })
+    }
+
+    /// The longest piece for the core with this many bytes or fewer, but at least the shortest.
+    pub(super) fn lend_within(&self, bytes: usize) -> Piece {
+        let lens = CLASSES.iter().map(|(len, _)| *len);
+        self.lend(lens.filter(|len| *len <= bytes).max().unwrap_or(PIECE_BYTES_MIN))
     }
 
     /// Takes a piece back.
+    #[expect(unsafe_code, reason = "the core borrows buffers for 'static, so they are leaked")]
     pub(super) fn give(&self, piece: Piece) {
+        if self.on_heap().remove(&(piece.as_ptr().addr(), piece.len())) {
+            // SAFETY: `lend` has leaked a box with this address and length, and `piece` is the only
+            // reference to it.
+            return drop(unsafe { Box::from_raw(piece) });
+        }
         let class = CLASSES.iter().position(|(len, _)| *len == piece.len());
         let class = class.expect("pieces keep their length");
         self.free()[class].push(piece);
@@ -99,11 +128,21 @@ mod tests {
         }
         assert!(memory.take(PIECE_BYTES_MAX + 1).is_none());
         for (room, given) in [(4096, 4096), (40_000, 32768), (1 << 20, 65536)] {
-            let piece = memory.take_within(room).unwrap();
+            let piece = memory.lend_within(room);
             assert_eq!(piece.len(), given);
             memory.give(piece);
         }
-        assert!(memory.take_within(4095).is_none());
+    }
+
+    #[test]
+    fn lent_buffers_never_run_out_and_leave_half_of_the_pool_to_reads() {
+        let memory = Memory::new().unwrap();
+        let lent: Vec<_> = (0..1000).map(|at| memory.lend(CLASSES[at % 3].0)).collect();
+        let free = |memory: &Memory| memory.free().each_ref().map(Vec::len);
+        assert_eq!(free(&memory), [64, 16, 16, 16]);
+        lent.into_iter().for_each(|piece| memory.give(piece));
+        assert_eq!(free(&memory), CLASSES.map(|(_, count)| count));
+        assert!(memory.on_heap().is_empty());
     }
 
     #[test]
@@ -111,7 +150,7 @@ mod tests {
         let memory = Memory::new().unwrap();
         let mut taken: Vec<_> = std::iter::from_fn(|| memory.take(1)).collect();
         assert_eq!(taken.len(), CLASSES.iter().map(|(_, count)| count).sum::<usize>());
-        assert!(memory.take(0).is_none() && memory.take_within(usize::MAX).is_none());
+        assert!(memory.take(0).is_none());
         let large = taken.iter().position(|piece| piece.len() == PIECE_BYTES_MAX).unwrap();
         memory.give(taken.swap_remove(large));
         assert_eq!(memory.take(1).unwrap().len(), PIECE_BYTES_MAX);

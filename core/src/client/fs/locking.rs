@@ -1,6 +1,4 @@
 //! Which locks a task holds, and in which order it gets them.
-//!
-//! What this module deliberately doesn't know: why.
 
 use super::{HOLDS_MAX, Run, Stop, Wait};
 use crate::client::op::OpError;
@@ -32,7 +30,8 @@ impl Run<'_, '_, '_, '_> {
             assert!(busy == (ino, exclusive), "a task excludes from one inode");
             return Ok(());
         }
-        self.fs.give_up_turn(self.task);
+        let turn = self.fs.give_up_turn(self.task);
+        turn.filter(|turn| *turn != ino).into_iter().for_each(|turn| self.task.note_released(turn));
         if !self.fs.table.claim(ino, exclusive, passed)? {
             self.task.turn = exclusive.then_some(ino);
             // The other task may wait for a lock that isn't given again before this one lets go.

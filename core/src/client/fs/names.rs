@@ -291,7 +291,7 @@ impl Run<'_, '_, '_, '_> {
         }
         self.fs.table.reserve(ino)?;
         if open {
-            self.fs.table.reserve_handle(ino)?;
+            self.fs.table.reserve_handle(ino, self.caller.uid)?;
         }
         self.fs.changes.clear();
         if let Some(acl) = &mut acl {
@@ -313,7 +313,7 @@ impl Run<'_, '_, '_, '_> {
         self.apply()?;
         self.cx.inos.take(dir, is_directory);
         self.fs.table.look_up(ino)?;
-        let handle = if open { Some(self.fs.table.open(ino)?) } else { None };
+        let handle = if open { Some(self.fs.table.open(ino, self.caller.uid)?) } else { None };
         if name.is_none() {
             self.fs.table.begin_unnamed(ino)?;
         }
@@ -543,7 +543,7 @@ impl Run<'_, '_, '_, '_> {
             if self.task.opened.is_none() {
                 // Open first, so that the file can't go while it is truncated in several steps.
                 self.file(ino)?;
-                self.task.opened = Some(self.fs.table.open(ino)?);
+                self.task.opened = Some(self.fs.table.open(ino, self.caller.uid)?);
             }
             self.resize(ino, 0, &set)?;
         }
@@ -556,7 +556,7 @@ impl Run<'_, '_, '_, '_> {
         }
         match self.task.opened.take() {
             Some(handle) => Ok(handle),
-            None => Ok(self.fs.table.open(ino)?),
+            None => Ok(self.fs.table.open(ino, self.caller.uid)?),
         }
     }
 
@@ -564,7 +564,7 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.directory(ino)?;
         self.may(&inode, READ)?;
-        let handle = self.fs.table.open(ino)?;
+        let handle = self.fs.table.open(ino, self.caller.uid)?;
         self.fs.table.begin_list(handle, inode.next_readdir_pos);
         Ok(Reply::Opened(handle))
     }

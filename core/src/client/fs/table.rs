@@ -4,10 +4,11 @@
 //!
 //! * An inode has a slot only while something counts: a lookup, an open handle, a task, or that it
 //!   is still to be named as an orphan.
-//! * That of an inode that is only looked up, and has a name, is given to another when there is no
-//!   other: a kernel names inodes by their numbers, and remembers as many as it has memory for. So
-//!   who looks at more files than there are slots gets on, and a slot may have counted fewer
-//!   lookups than are given back.
+//! * Open inodes do not count against [`Limits::inodes`]. At that limit the slot of an inode that
+//!   is only looked up, and has a name, is reused: a kernel names inodes by their numbers, and
+//!   remembers as many as it has memory for. So a slot may have counted fewer lookups than are
+//!   given back. Failing that, an orphan that waits to be named is left to the search for orphans.
+//! * One user cannot take all handles: see [`Quota`].
 //! * An orphan is named once, when its last use has ended after its last name was seen to go.
 //! * That the kernel has looked an inode up keeps it only if this mount has seen its last name go.
 //!   What others have removed, the kernel remembers for as long as it likes: it would hold back the
@@ -18,14 +19,14 @@
 //! * Each handle is told once of write errors that come while it is open. One that is opened later
 //!   is told of the last, if nobody was, or nobody who had this file open and it has been written
 //!   to before: who wrote may have closed the file, and left it to another to sync.
-//!
-//! What this module deliberately doesn't know: items, locks.
 
 use super::Limits;
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::op::{Handle, OpError};
 use crate::format::Ino;
 use crate::list::{Link, List};
+use crate::mutant::{Mutant, is_active};
+use crate::quota::{Limit, LimitLog, LimitReached, Quota, Usage};
 
 const NONE: u32 = u32::MAX;
 
@@ -53,12 +54,34 @@ struct Slot {
     next: u32,
 }
 
-#[derive(Debug, Clone, Copy)]
+impl Slot {
+    const FREE: Slot = Slot {
+        ino: Ino(0),
+        lookups: 0,
+        opens: 0,
+        readers: 0,
+        writer: false,
+        writer_waits: false,
+        nameless: false,
+        unnamed: false,
+        sighted: false,
+        errors_told: None,
+        next: NONE,
+    };
+
+    fn is_claimed(&self) -> bool {
+        self.readers > 0 || self.writer
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
 struct Opened {
     /// 0 when free.
     ino: Ino,
     generation: u32,
     next: u32,
+    /// The user who opened it.
+    user: u32,
     /// Blocks reserved for what is written through it.
     reserved: u32,
     /// Some of them were for what was expected to follow.
@@ -72,17 +95,24 @@ struct Opened {
 /// The table.
 pub(super) struct Table<'m> {
     chains: &'m mut [u32],
-    slots: &'m mut [Slot],
+    slots: LazyVec<'m, Slot>,
     free: u32,
     used: u32,
-    /// Where the search for a slot to be given to another goes on.
-    hand: u32,
+    /// Inodes that are open, and the most others that may have a slot.
+    open_inodes: u32,
+    inodes_max: u32,
+    /// Every slot that can be reused, oldest first, and some that cannot any more.
+    reusable: List,
+    in_reusable: LazyVec<'m, Link>,
     /// Slots whose inodes are to be named as orphans.
     due: List,
-    in_due: &'m mut [Link],
-    handles: &'m mut [Opened],
+    in_due: LazyVec<'m, Link>,
+    handles: LazyVec<'m, Opened>,
     handle_free: u32,
     handles_open: u32,
+    quota: Quota,
+    usage: Usage<'m>,
+    reached: LimitLog,
     /// Write errors so far, and up to which of them somebody was told.
     errors: u64,
     errors_told: u64,
@@ -90,38 +120,24 @@ pub(super) struct Table<'m> {
 
 impl<'m> Table<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<Table<'m>, ArenaFull> {
-        let next = |index: u32, count: u32| if index + 1 < count { index + 1 } else { NONE };
+        let (slots, quota) = (limits.inodes + limits.handles, Quota { total: limits.handles });
         Ok(Table {
             chains: arena.slice(limits.inodes, |_| NONE)?,
-            slots: arena.slice(limits.inodes, |index| Slot {
-                ino: Ino(0),
-                lookups: 0,
-                opens: 0,
-                readers: 0,
-                writer: false,
-                writer_waits: false,
-                nameless: false,
-                unnamed: false,
-                sighted: false,
-                errors_told: None,
-                next: next(index, limits.inodes),
-            })?,
-            free: if limits.inodes == 0 { NONE } else { 0 },
+            slots: arena.lazy(slots)?,
+            free: NONE,
             used: 0,
-            hand: 0,
+            open_inodes: 0,
+            inodes_max: limits.inodes,
+            reusable: List::EMPTY,
+            in_reusable: arena.lazy(slots)?,
             due: List::EMPTY,
-            in_due: arena.slice(limits.inodes, |_| Link::FREE)?,
-            handles: arena.slice(limits.handles, |index| Opened {
-                ino: Ino(0),
-                generation: 0,
-                next: next(index, limits.handles),
-                reserved: 0,
-                ahead: false,
-                errors_told: 0,
-                list_end: 0,
-            })?,
-            handle_free: if limits.handles == 0 { NONE } else { 0 },
+            in_due: arena.lazy(slots)?,
+            handles: arena.lazy(limits.handles)?,
+            handle_free: NONE,
             handles_open: 0,
+            quota,
+            usage: Usage::carve(arena, quota)?,
+            reached: LimitLog::default(),
             errors: 0,
             errors_told: 0,
         })
@@ -149,25 +165,18 @@ impl<'m> Table<'m> {
         let id = match self.find(ino) {
             Some(id) => id,
             None => {
-                self.make_room();
-                let id = self.free;
-                let chain = self.chain(ino);
-                let slot = self.slots.get_mut(id as usize).ok_or(OpError::NoMemory)?;
-                self.free = slot.next;
+                self.make_room()?;
+                if self.free == NONE {
+                    self.free = self.slots.len() as u32;
+                    self.slots.grow_to(self.free as usize + 1, || Slot::FREE);
+                    self.in_due.grow_to(self.slots.len(), || Link::FREE);
+                    self.in_reusable.grow_to(self.slots.len(), || Link::FREE);
+                }
+                let (id, chain) = (self.free, self.chain(ino));
+                self.free = self.slots[id as usize].next;
                 self.used += 1;
-                *slot = Slot {
-                    ino,
-                    lookups: 0,
-                    opens: 0,
-                    readers: 0,
-                    writer: false,
-                    writer_waits: false,
-                    nameless: false,
-                    unnamed: false,
-                    sighted: false,
-                    errors_told: None,
-                    next: self.chains[chain],
-                };
+                self.slots[id as usize] = Slot { ino, next: self.chains[chain], ..Slot::FREE };
+                self.reusable.push_back(&mut self.in_reusable, id);
                 self.chains[chain] = id;
                 id
             }
@@ -182,42 +191,50 @@ impl<'m> Table<'m> {
         let used = slot.lookups > 0 || slot.opens > 0;
         if slot.nameless && !used && !self.in_due[id as usize].is_listed() {
             slot.nameless = false;
-            self.due.push_back(self.in_due, id);
+            self.due.push_back(&mut self.in_due, id);
         }
-        if used || self.in_due[id as usize].is_listed() || slot.readers > 0 || slot.writer {
-            return;
+        if used || self.in_due[id as usize].is_listed() || slot.is_claimed() {
+            return self.reusable.include(&mut self.in_reusable, id);
         }
         self.remove(id);
     }
 
-    /// Sees to it that a slot is free, if any can be.
-    fn make_room(&mut self) {
-        if self.free != NONE {
-            return;
+    /// Sees to it that one more inode may have a slot.
+    fn make_room(&mut self) -> Result<(), OpError> {
+        // A slot that was used before costs no more memory, whatever the limit.
+        let may_grow = self.slots.len() < self.slots.capacity();
+        if self.free != NONE || may_grow && self.used - self.open_inodes < self.inodes_max {
+            return Ok(());
         }
-        for _ in 0..self.slots.len() {
-            let id = self.hand;
-            self.hand = if id + 1 < self.slots.len() as u32 { id + 1 } else { 0 };
+        let is_idle = |slot: &Slot| slot.opens == 0 && !slot.is_claimed();
+        while let Some(id) = self.reusable.pop_front(&mut self.in_reusable) {
             let slot = &self.slots[id as usize];
-            let worked_on = slot.readers > 0 || slot.writer;
-            let is_orphan = slot.nameless || self.in_due[id as usize].is_listed();
-            if slot.opens == 0 && !worked_on && !is_orphan {
-                return self.remove(id);
+            if is_idle(slot) && !slot.nameless && !self.in_due[id as usize].is_listed() {
+                self.remove(id);
+                return Ok(());
             }
         }
-        // Deletion lags behind unlink. The search for orphans finds the one that is dropped here.
-        let _ = self.poll_orphan();
+        // Deletions wait for other hosts, and must not keep this one from looking at files.
+        let unused = |id: &u32| {
+            let slot = &self.slots[*id as usize];
+            is_idle(slot) && !slot.nameless && !is_active(Mutant::OrphansFillInodeTable)
+        };
+        let id = self.due.iter(&self.in_due).find(unused).ok_or(OpError::NoMemory)?;
+        self.due.remove(&mut self.in_due, id);
+        self.remove(id);
+        Ok(())
     }
 
     /// Frees a slot that is taken.
     fn remove(&mut self, id: u32) {
         let Slot { ino, next, .. } = self.slots[id as usize];
         let chain = self.chain(ino);
-        let mut link = &mut self.chains[chain];
+        let (mut link, slots) = (&mut self.chains[chain], &mut *self.slots);
         while *link != id {
-            link = &mut self.slots[*link as usize].next;
+            link = &mut slots[*link as usize].next;
         }
         *link = next;
+        self.reusable.exclude(&mut self.in_reusable, id);
         self.slots[id as usize].next = self.free;
         self.slots[id as usize].ino = Ino(0);
         self.free = id;
@@ -232,11 +249,7 @@ impl<'m> Table<'m> {
 
     /// Sees to it that [`look_up`](Self::look_up) of this inode finds room.
     pub(super) fn reserve(&mut self, ino: Ino) -> Result<(), OpError> {
-        if self.find(ino).is_some() {
-            return Ok(());
-        }
-        self.make_room();
-        if self.free == NONE { Err(OpError::NoMemory) } else { Ok(()) }
+        if self.find(ino).is_some() { Ok(()) } else { self.make_room() }
     }
 
     /// Counts a lookup.
@@ -280,6 +293,7 @@ impl<'m> Table<'m> {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
             (slot.nameless, slot.unnamed, slot.sighted) = (false, false, false);
+            self.reusable.include(&mut self.in_reusable, id);
         }
     }
 
@@ -290,12 +304,13 @@ impl<'m> Table<'m> {
             if slot.nameless && slot.opens == 0 {
                 slot.nameless = !slot.sighted;
                 slot.sighted = true;
+                self.reusable.include(&mut self.in_reusable, id);
             }
         }
     }
 
     pub(super) fn poll_orphan(&mut self) -> Option<Ino> {
-        let ino = self.slots[self.due.pop_front(self.in_due)? as usize].ino;
+        let ino = self.slots[self.due.pop_front(&mut self.in_due)? as usize].ino;
         self.free_if_unused(ino);
         Some(ino)
     }
@@ -330,6 +345,11 @@ impl<'m> Table<'m> {
         }
     }
 
+    /// Whether a task has claimed the inode.
+    pub(super) fn is_claimed(&self, ino: Ino) -> bool {
+        self.get(ino).is_some_and(Slot::is_claimed)
+    }
+
     pub(super) fn unclaim(&mut self, ino: Ino, exclusive: bool) {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
@@ -342,26 +362,42 @@ impl<'m> Table<'m> {
         }
     }
 
-    /// Whether the inode can be opened once more.
-    pub(super) fn reserve_handle(&mut self, ino: Ino) -> Result<(), OpError> {
-        if self.handle_free == NONE { Err(OpError::TooManyOpen) } else { self.reserve(ino) }
-    }
-
-    pub(super) fn open(&mut self, ino: Ino) -> Result<Handle, OpError> {
-        let id = self.handle_free;
-        if id == NONE {
+    /// Checks that a user can open the inode once more.
+    pub(super) fn reserve_handle(&mut self, ino: Ino, user: u32) -> Result<(), OpError> {
+        let of_user = || self.usage.of(user);
+        if let Err(reached) = self.quota.check(Limit::OpenFiles, user, self.handles_open, of_user) {
+            self.reached.note(reached);
             return Err(OpError::TooManyOpen);
         }
+        self.reserve(ino)
+    }
+
+    /// A limit that was reached since the last call.
+    pub(super) fn poll_limit(&mut self) -> Option<LimitReached> {
+        self.reached.poll()
+    }
+
+    pub(super) fn open(&mut self, ino: Ino, user: u32) -> Result<Handle, OpError> {
+        self.reserve_handle(ino, user)?;
+        if self.handle_free == NONE {
+            self.handle_free = self.handles.len() as u32;
+            let free = || Opened { next: NONE, ..Opened::default() };
+            self.handles.grow_to(self.handle_free as usize + 1, free);
+        }
+        let id = self.handle_free;
         let slot = self.slot(ino)?;
         slot.opens += 1;
+        let is_first = slot.opens == 1;
         let told = slot.errors_told;
         let handle = &mut self.handles[id as usize];
         self.handle_free = handle.next;
-        handle.ino = ino;
+        (handle.ino, handle.user) = (ino, user);
         handle.generation = handle.generation.wrapping_add(1);
         (handle.reserved, handle.ahead) = (0, false);
         handle.errors_told = told.map_or(self.errors_told, |told| told.min(self.errors_told));
         self.handles_open += 1;
+        self.open_inodes += u32::from(is_first);
+        self.usage.add(user);
         Ok(Handle(u64::from(handle.generation) << 32 | u64::from(id)))
     }
 
@@ -370,6 +406,11 @@ impl<'m> Table<'m> {
         let opened = self.handles.get(id)?;
         let same = u64::from(opened.generation) == handle.0 >> 32 && opened.ino != Ino(0);
         same.then_some(id)
+    }
+
+    /// The user who opened a handle.
+    pub(super) fn user(&self, handle: Handle) -> Option<u32> {
+        self.opened(handle).map(|id| self.handles[id].user)
     }
 
     pub(super) fn is_open(&self, ino: Ino, handle: Handle) -> bool {
@@ -413,8 +454,10 @@ impl<'m> Table<'m> {
         opened.next = self.handle_free;
         self.handle_free = id as u32;
         self.handles_open -= 1;
+        self.usage.remove(opened.user);
         if let Some(slot) = self.find(ino) {
             self.slots[slot as usize].opens -= 1;
+            self.open_inodes -= u32::from(self.slots[slot as usize].opens == 0);
             self.free_if_unused(ino);
         }
     }
@@ -455,17 +498,14 @@ impl<'m> Table<'m> {
 #[cfg(test)]
 mod tests {
     use super::{Ino, Limits, OpError, Table};
-    use crate::arena::Arena;
-    use core::mem::MaybeUninit;
+    use crate::arena::tests::carved;
+    use crate::mutant::{Mutant, activate};
+    use crate::quota::{Limit, LimitReached};
 
     const INODES: u32 = 4;
 
     fn with_table(test: impl FnOnce(&mut Table<'_>)) {
-        let mut region = [MaybeUninit::uninit(); 1 << 12];
-        let pad = region.as_ptr().align_offset(crate::arena::REGION_ALIGN);
-        let mut arena = Arena::new(&mut region[pad..]).unwrap();
-        let limits = Limits { inodes: INODES, handles: 8 };
-        test(&mut Table::carve(&mut arena, &limits).unwrap());
+        test(&mut carved(|arena| Table::carve(arena, &Limits { inodes: INODES, handles: 80 })));
     }
 
     #[test]
@@ -486,12 +526,12 @@ mod tests {
     #[test]
     fn each_handle_is_told_of_a_write_error_once() {
         with_table(|table| {
-            let [one, other] = [1, 2].map(|ino| table.open(Ino(ino)).unwrap());
+            let [one, other] = [1, 2].map(|ino| table.open(Ino(ino), 0).unwrap());
             assert!(!table.tell_write_error(one));
             table.note_write_errors(2);
-            let late = table.open(Ino(1)).unwrap();
+            let late = table.open(Ino(1), 0).unwrap();
             assert!(table.tell_write_error(late), "nobody has been told");
-            let later = table.open(Ino(1)).unwrap();
+            let later = table.open(Ino(1), 0).unwrap();
             assert!(!table.tell_write_error(later));
             assert!(table.tell_write_error(one) && !table.tell_write_error(one));
             table.note_write_errors(3);
@@ -506,17 +546,17 @@ mod tests {
             let files = [1, 2, 3].map(Ino);
             let [other, ..] = files.map(|ino| {
                 table.look_up(ino).unwrap();
-                table.open(ino).unwrap()
+                table.open(ino, 0).unwrap()
             });
             let [written, read] = [2, 3].map(Ino);
-            let handle = table.open(written).unwrap();
+            let handle = table.open(written, 0).unwrap();
             table.note_written(written);
             table.close(handle);
             table.note_write_errors(1);
             assert!(table.tell_write_error(other));
-            let [of_written, of_read] = [written, read].map(|ino| table.open(ino).unwrap());
+            let [of_written, of_read] = [written, read].map(|ino| table.open(ino, 0).unwrap());
             assert!(table.tell_write_error(of_written) && !table.tell_write_error(of_read));
-            let later = table.open(written).unwrap();
+            let later = table.open(written, 0).unwrap();
             assert!(!table.tell_write_error(later));
         });
     }
@@ -529,7 +569,7 @@ mod tests {
             table.sight(Ino(3));
             table.sight(Ino(3));
             table.lose_names(Ino(3));
-            let handle = table.open(Ino(4)).unwrap();
+            let handle = table.open(Ino(4), 0).unwrap();
             table.lose_names(Ino(4));
             table.sight(Ino(3));
             assert!(table.uses(Ino(3)), "somebody may just be looking at it");
@@ -550,7 +590,7 @@ mod tests {
     #[test]
     fn what_is_open_or_worked_on_or_without_a_name_stays() {
         with_table(|table| {
-            let handle = table.open(Ino(1)).unwrap();
+            let handle = table.open(Ino(1), 0).unwrap();
             assert!(table.claim(Ino(2), false, 0).unwrap());
             table.look_up(Ino(3)).unwrap();
             table.lose_names(Ino(3));
@@ -560,6 +600,7 @@ mod tests {
             assert!(table.uses(Ino(1)) && table.uses(Ino(3)));
             assert!(!table.claim(Ino(2), true, 0).unwrap(), "it is still worked on");
             assert!(table.claim(Ino(4), true, 0).unwrap());
+            assert!(table.claim(Ino(5), true, 0).unwrap(), "the open inode does not count");
             assert_eq!(table.look_up(Ino(30)), Err(OpError::NoMemory));
             assert_eq!(table.reserve(Ino(30)), Err(OpError::NoMemory));
             table.close(handle);
@@ -568,9 +609,44 @@ mod tests {
             table.forget(Ino(30), 5);
             table.unclaim(Ino(2), false);
             table.unclaim(Ino(4), true);
+            table.unclaim(Ino(5), true);
             table.forget(Ino(3), 1);
             assert_eq!(table.poll_orphan(), Some(Ino(3)));
             assert_eq!(table.inodes_used(), 0);
         });
+    }
+
+    #[test]
+    fn user_at_the_limit_of_open_files_leaves_some_for_others() {
+        with_table(|table| {
+            let handles: [_; 64] = core::array::from_fn(|at| table.open(Ino(at as u64 + 1), 7));
+            assert!(handles.iter().all(Result::is_ok));
+            assert_eq!(table.open(Ino(1), 7), Err(OpError::TooManyOpen));
+            let reached = LimitReached { limit: Limit::OpenFiles, user: Some(7), max: 64 };
+            assert_eq!((table.poll_limit(), table.poll_limit()), (Some(reached), None));
+            assert_eq!((100..200).filter(|ino| table.open(Ino(*ino), 8).is_ok()).count(), 15);
+            (200..300).for_each(|ino| table.look_up(Ino(ino)).unwrap());
+            assert_eq!(table.inodes_used(), 79 + INODES);
+            let of_root = table.open(Ino(1), 0).unwrap();
+            assert_eq!(table.user(of_root), Some(0));
+            table.close(of_root);
+            table.close(handles[0].unwrap());
+            table.open(Ino(1), 7).unwrap();
+        });
+    }
+
+    #[test]
+    fn backlog_of_orphans_does_not_fail_lookups() {
+        for (mutant, result) in
+            [(None, Ok(())), (Some(Mutant::OrphansFillInodeTable), Err(OpError::NoMemory))]
+        {
+            with_table(|table| {
+                activate(mutant);
+                (1..20).for_each(|ino| table.lose_names(Ino(ino)));
+                let found = table.look_up(Ino(30));
+                activate(None);
+                assert_eq!(found, result);
+            });
+        }
     }
 }

@@ -1,6 +1,4 @@
 //! Operations that end before they are over: for a signal, for an error, or with the mount.
-//!
-//! What this module deliberately doesn't know: what of them has happened. Their tasks say that.
 
 use super::slots::{Park, Say, Stage};
 use super::{Mount, context};
@@ -26,7 +24,7 @@ impl Mount<'_> {
             let result = ending.expect("that was looked at");
             self.fs.give_up(&mut cx, &mut body.task);
             body.unleased = true;
-            self.slots.wake(|park| *park == Park::Busy);
+            self.wake_busy(at, None);
             self.say(at, Say::Done(result));
         }
     }

@@ -8,16 +8,14 @@
 //!   lease, if one of these ends before.
 //! * When the mount has lost what its programs had locked, it has ended: every request of theirs
 //!   fails, and so does each later one.
-//!
-//! What this module deliberately doesn't know: who may have which lock.
 
 use super::slots::{Park, Say, Stage};
 use super::{Life, Mount};
-use crate::client::op::{OpError, Reply, RequestId};
-use crate::file_locks::client::{AskId, FileLockClient, NoPlace, Outcome, Violation, Want};
+use crate::client::op::{Handle, OpError, Reply, RequestId};
+use crate::file_locks::client::{AskId, FileLockClient, NoPlace, Outcome, Tables, Violation, Want};
 use crate::file_locks::{FileLock, Message};
 use crate::format::wire::Kind;
-use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
+use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_LARGE_LOCK_TABLES};
 use crate::format::wire::message::{ClientRequest, FILE_LOCKS_MAX, FileLockList, FileLockRecord};
 use crate::format::{ClientId, Ino};
 use heapless::Vec;
@@ -25,14 +23,16 @@ use outrider_hal::Instant;
 
 impl Mount<'_> {
     /// A program asks for a lock of a file, or for what is in its way, or gives one up. Answered
-    /// as a request is, with [`Reply::FileLock`] for a test, after as long as it takes.
+    /// as a request is, with [`Reply::FileLock`] for a test, after as long as it takes. It counts
+    /// against the quotas of the user who opened the file.
     pub fn ask_file_lock(
         &mut self,
         id: RequestId,
         want: Want,
         lock: &FileLock,
     ) -> Result<(), NoPlace> {
-        self.file_locks.begin(AskId(id.0), want, lock)?;
+        let user = self.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
+        self.file_locks.begin(AskId(id.0), user, want, lock)?;
         match self.life {
             Life::Joining | Life::Mounted | Life::Leaving => {}
             Life::Left | Life::Evicted | Life::Refused => self.file_locks.lose(),
@@ -87,7 +87,12 @@ impl Mount<'_> {
 
     /// Another leader has welcomed the mount.
     pub(super) fn begin_file_locks(&mut self) {
-        self.file_locks.handle_leader(self.way.session.has(FEATURE_FILE_LOCKS));
+        let tables = match self.has_file_locks() {
+            false => Tables::None,
+            true if self.way.session.has(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
+            true => Tables::Small,
+        };
+        self.file_locks.handle_leader(tables);
     }
 
     /// Decides what the mount can decide alone, and lets closes end.

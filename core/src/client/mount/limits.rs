@@ -18,8 +18,11 @@ use core::time::Duration;
 /// What they take is what [`Mount::carve`](super::Mount::carve) says of a measuring arena.
 #[derive(Debug, Clone, Copy)]
 pub struct MountLimits {
-    /// Requests at a time, parked ones included. One is kept for writing pages.
+    /// Requests at a time, parked ones included. One is kept for writing pages; users share the
+    /// others by a [`Quota`](crate::quota::Quota).
     pub requests: u32,
+    /// Operations that run or use the device at a time.
+    pub active: u32,
     /// Inodes without names that are deleted at a time.
     pub deletions: u32,
     /// Blocks in which zeros are written at a time.
@@ -74,12 +77,15 @@ pub enum LimitsError {
 }
 
 impl MountLimits {
-    /// For a hosted mount: some 115 MiB.
+    /// For a hosted mount: some 100 MiB, and address space for tables that grow with use. One user
+    /// can have 2^14 requests and 2^20 open files.
     pub const DEFAULT: MountLimits = MountLimits {
         data_blocks: 1 << 14,
         ino_groups: LoanLimits::GROUPS_MAX,
         ino_spare: 4,
+        file_locks: file_locks::client::Limits::LARGE,
         ..MountLimits::of(
+            (5 << 12) + 1,
             128,
             items::Limits {
                 items: 1 << 18,
@@ -92,7 +98,7 @@ impl MountLimits {
                 fills: 32,
                 change: fs::change_needs(),
             },
-            fs::Limits { inodes: 1 << 17, handles: 1 << 16 },
+            fs::Limits { inodes: 1 << 17, handles: 5 << 18 },
             ReaderLimits {
                 fills: 32,
                 frames: 8192,
@@ -117,11 +123,12 @@ impl MountLimits {
         };
         let window = WindowLimits { items: 64, bytes: 1 << 14 };
         let reader = ReaderLimits { fills: 4, frames: 256, ahead: 32, window };
-        MountLimits::of(16, items, fs::Limits { inodes: 1024, handles: 256 }, reader)
+        MountLimits::of(16, 18, items, fs::Limits { inodes: 1024, handles: 256 }, reader)
     }
 
     const fn of(
         requests: u32,
+        active: u32,
         items: items::Limits,
         fs: fs::Limits,
         reader: ReaderLimits,
@@ -129,11 +136,14 @@ impl MountLimits {
         let deletions = 2;
         let ops = requests + deletions + 1;
         let holds = ops * fs::HOLDS_MAX as u32;
+        // As many as the active operations and the deletions can hold, and one more can.
+        let working = if active < requests { active } else { requests };
+        let idle = (working + deletions + 1) * fs::HOLDS_MAX as u32;
         let locks = lock::client::Limits {
             ops,
             holds_per_op: fs::HOLDS_MAX as u32,
-            locks: 2 * holds + 1,
-            idle: holds,
+            locks: holds + idle + 1,
+            idle,
             grace: Duration::from_millis(50),
             linger: Duration::from_millis(1),
             believed: Duration::ZERO,
@@ -149,11 +159,12 @@ impl MountLimits {
         };
         MountLimits {
             requests,
+            active,
             deletions,
             zeroings: 4,
             items,
             locks,
-            file_locks: file_locks::client::Limits::STANDARD,
+            file_locks: file_locks::client::Limits::SMALL,
             fs,
             reader,
             data_blocks: 256,
@@ -167,7 +178,7 @@ impl MountLimits {
 
     /// Checks what must hold.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        if self.requests < 2 || [self.deletions, self.zeroings].contains(&0) {
+        if self.requests < 2 || [self.active, self.deletions, self.zeroings].contains(&0) {
             return Err(LimitsError::Slots);
         }
         self.items.validate().map_err(LimitsError::Items)?;
@@ -182,8 +193,7 @@ impl MountLimits {
         }
         // Each operation works on up to six inodes, beside those that are open. What the kernel
         // only knows makes room.
-        let inodes = ops.saturating_mul(6).saturating_add(self.fs.handles);
-        if self.fs.inodes < inodes || self.fs.handles == 0 {
+        if self.fs.inodes < ops.saturating_mul(6) || self.fs.handles == 0 {
             return Err(LimitsError::Fs);
         }
         self.reader.validate().map_err(LimitsError::Reader)?;

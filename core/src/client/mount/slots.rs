@@ -1,4 +1,4 @@
-//! The operations at work: requests of the platform, and deletions of what nobody uses any more.
+//! The operations in progress: requests of the platform, and deletions of unused inodes.
 //!
 //! ```text
 //!            begin             run: waits             woken
@@ -10,16 +10,22 @@
 //!             over                        moving data, asking
 //! ```
 //!
+//! There are many slots, but only a few operations are *active*: from a run until they end, or
+//! until they wait for a lock, for another operation or for the server. Only active operations use
+//! the device and the platform's buffers for file data.
+//!
 //! # Invariants
 //!
-//! * The oldest that can run runs first, so each gets its turn, and those that wait for one thing
-//!   get it in the order in which they came.
-//! * What tells slots apart is kept beside them, so that looking for one touches few bytes. Each
-//!   step asks for many sorts: where the [`Census`] has none, no slot is looked at.
-//!
-//! What this module deliberately doesn't know: what an operation does.
+//! * An active operation waits only for this host, so operations that wait for other hosts delay
+//!   no others, however many they are.
+//! * The oldest operation that can run runs first, and those that wait for one thing get it in the
+//!   order in which they came.
+//! * No query looks at the operations that wait for a lock, for an inode or for a commit: each
+//!   [`Park`] without parameters has a queue of its own.
+//! * One user cannot take all slots: see [`Quota`].
 
-use crate::arena::{Arena, ArenaFull};
+use super::MountLimits;
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::fs::Task;
 use crate::client::items::{Key, Range};
 use crate::client::op::{
@@ -28,6 +34,10 @@ use crate::client::op::{
 use crate::file_locks::client::Closing;
 use crate::format::Ino;
 use crate::format::item::Time;
+use crate::indexed::{Indexed, Record};
+use crate::mutant::{Mutant, is_active};
+use crate::quota::{Limit, LimitLog, LimitReached, Quota};
+use core::ops::RangeInclusive;
 use outrider_hal::Instant;
 
 /// What a parked operation waits for.
@@ -47,7 +57,7 @@ pub(super) enum Park {
     Recall([Option<Ino>; 2]),
     /// The leader to hear that locks of a file have ended with a close.
     Closing(Closing),
-    /// The end of another operation.
+    /// Another operation to release an inode: see [`Slots::park_busy`].
     Busy,
     /// Numbers for inodes.
     Inos,
@@ -67,6 +77,31 @@ pub(super) enum Park {
     Reading,
     /// This time: then it is tried again.
     Until(Instant),
+}
+
+/// The reasons to wait that have a queue of their own. All others share one, which is searched.
+const QUEUED: [Park; 9] = [
+    Park::Lock,
+    Park::Busy,
+    Park::Durable,
+    Park::Synced { data_only: false },
+    Park::Synced { data_only: true },
+    Park::Snapshot,
+    Park::Inos,
+    Park::Blocks,
+    Park::Statfs,
+];
+const LOCK: Queue = Queue::Parked(0);
+const BUSY: Queue = Queue::Parked(1);
+
+impl Park {
+    /// Whether the wait ends without the help of other hosts, so that an operation stays active.
+    fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Park::Fill { .. } | Park::Snapshot | Park::Zeroing | Park::Reading | Park::Until(_)
+        ) || is_active(Mutant::WaiterStaysActive)
+    }
 }
 
 /// Where a slot is in its life.
@@ -92,51 +127,125 @@ pub(super) enum Say {
     Ask(op::Question),
 }
 
-/// Whether somebody still waits for the answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a signal has interrupted a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Signal {
-    /// Nobody has said otherwise.
-    None,
-    /// A signal has come: it goes on until this time.
-    Due(Instant),
-    /// That time has come: it ends where it can.
+    /// Its time is up: it ends as soon as it can.
     Over,
+    /// It may go on until this time.
+    Due(Instant),
 }
 
 #[derive(Debug, Clone, Copy)]
 struct State {
     stage: Stage,
-    /// Which of all operations it is.
+    /// Its position in the order of arrival.
     age: u64,
-    id: op::RequestId,
+    /// The id and the user of a request; `None` for a deletion.
+    request: Option<(op::RequestId, u32)>,
+    is_active: bool,
+    signal: Option<Signal>,
+    changes_names: bool,
+    /// The inode that it last waited for in [`Park::Busy`].
+    awaited: Ino,
+    /// It was woken for that inode, and has yet to wake the next waiter.
+    has_baton: bool,
 }
 
-/// How many slots there are of the sorts that each step asks for.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Census {
-    ready: usize,
-    parked: usize,
-    said: usize,
-    signalled: usize,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Queue {
+    /// Ready and active.
+    Running,
+    /// Ready, but not active yet.
+    Backlog,
+    Said,
+    /// Moving or asking.
+    Away,
+    /// Parked for this reason of [`QUEUED`].
+    Parked(u8),
+    /// Parked for another reason.
+    Mixed,
 }
 
-impl Census {
-    fn of(&mut self, stage: &Stage) -> Option<&mut usize> {
-        match stage {
-            Stage::Ready => Some(&mut self.ready),
-            Stage::Parked(_) => Some(&mut self.parked),
-            Stage::Said => Some(&mut self.said),
-            Stage::Free | Stage::Moving | Stage::Asking => None,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lookup {
+    /// By queue, group within the queue, and age.
+    Queue(Queue, u64, u64),
+    Request(Option<op::RequestId>),
+    User(u32),
+    Signal(Signal),
+}
+
+impl Record for State {
+    type Key = Lookup;
+
+    fn index_of(key: &Lookup) -> usize {
+        match key {
+            Lookup::Queue(..) => 0,
+            Lookup::Request(_) => 1,
+            Lookup::User(_) => 2,
+            Lookup::Signal(_) => 3,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<Lookup> {
+        match index {
+            0 => {
+                let queue = self.queue();
+                let group = match queue {
+                    LOCK => u64::from(self.changes_names),
+                    BUSY => self.awaited.0,
+                    _ => 0,
+                };
+                Some(Lookup::Queue(queue, group, self.age))
+            }
+            1 => Some(Lookup::Request(self.request.map(|(id, _)| id))),
+            2 => self.request.map(|(_, user)| Lookup::User(user)),
+            _ => self.signal.map(Lookup::Signal),
         }
     }
 }
+
+impl State {
+    fn queue(&self) -> Queue {
+        match &self.stage {
+            Stage::Ready if self.is_active => Queue::Running,
+            Stage::Ready => Queue::Backlog,
+            Stage::Said => Queue::Said,
+            Stage::Free | Stage::Moving | Stage::Asking => Queue::Away,
+            Stage::Parked(park) => {
+                let queued = QUEUED.iter().position(|queued| queued == park);
+                queued.map_or(Queue::Mixed, |at| Queue::Parked(at as u8))
+            }
+        }
+    }
+
+    fn is_parked(&self, sort: impl Fn(&Park) -> bool) -> bool {
+        matches!(&self.stage, Stage::Parked(park) if sort(park))
+    }
+}
+
+fn all_of(queue: Queue) -> RangeInclusive<Lookup> {
+    Lookup::Queue(queue, 0, 0)..=Lookup::Queue(queue, u64::MAX, u64::MAX)
+}
+
+/// The operations of one group of a queue, from this age on.
+fn group_of(queue: Queue, group: u64, age: u64) -> RangeInclusive<Lookup> {
+    Lookup::Queue(queue, group, age)..=Lookup::Queue(queue, group, u64::MAX)
+}
+
+/// The queues for the reasons of this sort.
+fn queues_of(sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = Queue> {
+    (0..QUEUED.len()).filter(move |at| sort(&QUEUED[*at])).map(|at| Queue::Parked(at as u8))
+}
+
+const DELETIONS: RangeInclusive<Lookup> = Lookup::Request(None)..=Lookup::Request(None);
 
 /// An operation.
 pub(super) struct Body<'m> {
     pub(super) request: Request<&'m mut [u8]>,
     pub(super) task: Task,
     pub(super) say: Option<Say>,
-    signal: Signal,
     /// What it says rests on no lease: it was ended for a signal, or tells what is under no lock.
     pub(super) unleased: bool,
     /// What may be believed of what it says.
@@ -158,7 +267,6 @@ impl Body<'_> {
             request,
             task: Task::answer(),
             say: None,
-            signal: Signal::None,
             unleased: false,
             valid: Valid::default(),
             has_awaited_lock: false,
@@ -171,49 +279,48 @@ impl Body<'_> {
 
 /// The slots.
 pub(super) struct Slots<'m> {
-    states: &'m mut [State],
-    bodies: &'m mut [Body<'m>],
-    /// How many of them are for requests; those behind are for deletions.
-    requests: usize,
+    states: Indexed<'m, State, 4>,
+    bodies: LazyVec<'m, Body<'m>>,
+    requests_max: u32,
+    deletions_max: u32,
+    active_max: u32,
+    deletions: u32,
+    active: u32,
+    /// Operations in [`Queue::Mixed`]. Each step asks about them several times.
+    mixed: u32,
     ages: u64,
-    /// Slots that are not free.
-    used: usize,
-    census: Census,
-    /// Those for requests are free from this one on. The first that is free is taken, so it is
-    /// small.
-    reach: usize,
+    reached: LimitLog,
 }
 
 impl<'m> Slots<'m> {
-    pub(super) fn carve(
-        arena: &mut Arena<'m>,
-        requests: u32,
-        deletions: u32,
-    ) -> Result<Slots<'m>, ArenaFull> {
-        let count = requests + deletions;
-        let free = State { stage: Stage::Free, age: 0, id: op::RequestId(0) };
+    pub(super) fn carve(arena: &mut Arena<'m>, limits: &MountLimits) -> Result<Self, ArenaFull> {
+        let count = limits.requests + limits.deletions;
         Ok(Slots {
-            states: arena.slice(count, |_| free)?,
-            bodies: arena.slice(count, |_| Body::idle())?,
-            requests: requests as usize,
+            states: Indexed::carve(arena, count)?,
+            bodies: arena.lazy(count)?,
+            requests_max: limits.requests,
+            deletions_max: limits.deletions,
+            active_max: limits.active,
+            deletions: 0,
+            active: 0,
+            mixed: 0,
             ages: 0,
-            used: 0,
-            census: Census::default(),
-            reach: 0,
+            reached: LimitLog::default(),
         })
     }
 
-    /// How many are at work.
+    /// How many are in use.
     pub(super) fn used(&self) -> usize {
-        self.used
+        self.states.len() as usize
     }
 
     /// How many there are.
     pub(super) fn count(&self) -> u32 {
-        self.states.len() as u32
+        self.requests_max + self.deletions_max
     }
 
-    /// Takes a request, if there is a free slot. The last is kept for what is urgent.
+    /// Takes a request, if its user may have another slot. An urgent one may have any, including
+    /// the last, which is kept for it.
     #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
     pub(super) fn begin(
         &mut self,
@@ -221,13 +328,23 @@ impl<'m> Slots<'m> {
         is_urgent: bool,
         request: Request<&'m mut [u8]>,
     ) -> Result<usize, Request<&'m mut [u8]>> {
-        let usable = self.requests - usize::from(!is_urgent);
-        let free = self.states[..usable].iter().position(|at| at.stage == Stage::Free);
-        let Some(at) = free else { return Err(request) };
-        self.enter(at, id);
-        self.reach = self.reach.max(at + 1);
+        let (user, used) = (request.caller.uid, self.states.len() - self.deletions);
+        let of_user = || self.states.count(Lookup::User(user)..=Lookup::User(user));
+        let quota = Quota { total: self.requests_max - 1 };
+        if let Err(reached) = quota.check(Limit::Requests, user, used, of_user)
+            && !(is_urgent && used < self.requests_max)
+        {
+            self.reached.note(reached);
+            return Err(request);
+        }
+        let at = self.enter(Some((id, user)), request.op.changed_dirs() != [None; 2]);
         self.bodies[at].request = request;
         Ok(at)
+    }
+
+    /// A limit that was reached since the last call.
+    pub(super) fn poll_limit(&mut self) -> Option<LimitReached> {
+        self.reached.poll()
     }
 
     /// Begins a deletion; says whether there was a free slot.
@@ -237,11 +354,11 @@ impl<'m> Slots<'m> {
 
     /// Begins a task that frees space of an inode, in a slot for deletions, if one is free.
     pub(super) fn begin_background(&mut self, ino: Ino, task: Task) -> bool {
-        let mut states = self.states.iter().enumerate().skip(self.requests);
-        let Some((at, _)) = states.find(|(_, state)| state.stage == Stage::Free) else {
+        if !self.has_room_for_deletion() {
             return false;
-        };
-        self.enter(at, op::RequestId(0));
+        }
+        self.deletions += 1;
+        let at = self.enter(None, false);
         self.bodies[at].task = task;
         self.bodies[at].deletes = Some(ino);
         true
@@ -249,47 +366,51 @@ impl<'m> Slots<'m> {
 
     /// Whether a deletion could begin.
     pub(super) fn has_room_for_deletion(&self) -> bool {
-        self.states.iter().skip(self.requests).any(|state| state.stage == Stage::Free)
+        self.deletions < self.deletions_max
     }
 
     /// Inodes that are being deleted.
     pub(super) fn deleting(&self) -> impl Iterator<Item = Ino> + '_ {
-        self.bodies[self.requests.min(self.bodies.len())..].iter().filter_map(|body| body.deletes)
+        self.states.range(DELETIONS).filter_map(|slot| self.bodies[slot as usize].deletes)
     }
 
-    fn enter(&mut self, at: usize, id: op::RequestId) {
+    fn enter(&mut self, request: Option<(op::RequestId, u32)>, changes_names: bool) -> usize {
         self.ages += 1;
-        self.used += 1;
-        (self.states[at].age, self.states[at].id) = (self.ages, id);
-        self.bodies[at] = Body::idle();
-        self.stand(at, Stage::Ready);
-    }
-
-    /// Frees a slot; what it was lent is given back.
-    pub(super) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
-        self.used -= 1;
-        self.census.signalled -= usize::from(self.bodies[at].signal != Signal::None);
-        self.stand(at, Stage::Free);
-        debug_assert!(self.used > 0 || self.census == Census::default());
-        let last = self.states[..self.reach].iter().rposition(|at| at.stage != Stage::Free);
-        self.reach = last.map_or(0, |last| last + 1);
-        let body = &mut self.bodies[at];
-        (body.signal, body.deletes) = (Signal::None, None);
-        body.request.lent.take()
-    }
-
-    /// A signal has come for it: it is to end by then, unless one has come before.
-    pub(super) fn signal(&mut self, at: usize, due: Instant) {
-        if self.bodies[at].signal == Signal::None {
-            self.bodies[at].signal = Signal::Due(due);
-            self.census.signalled += 1;
+        let state = State {
+            stage: Stage::Ready,
+            age: self.ages,
+            request,
+            is_active: false,
+            signal: None,
+            changes_names,
+            awaited: Ino(0),
+            has_baton: false,
+        };
+        let at = self.states.insert(state).expect("the limits were checked") as usize;
+        match self.bodies.get_mut(at) {
+            Some(body) => *body = Body::idle(),
+            None => self.bodies.grow_to(at + 1, Body::idle),
         }
+        at
     }
 
-    /// The first operation that waits for a lock and of which this is true.
+    /// Frees a slot, and returns the memory that was lent to it.
+    pub(super) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
+        let state = self.states.remove(at as u32);
+        self.deletions -= u32::from(state.request.is_none());
+        self.active -= u32::from(state.is_active);
+        self.mixed -= u32::from(state.queue() == Queue::Mixed);
+        self.bodies[at].request.lent.take()
+    }
+
+    /// A signal has come for a request: it is to end by `due`, unless one has come before.
+    pub(super) fn signal(&mut self, at: usize, due: Instant) {
+        self.states.update(at as u32, |state| _ = state.signal.get_or_insert(Signal::Due(due)));
+    }
+
+    /// The first operation that changes names, waits for a lock, and of which this is true.
     pub(super) fn waits_for_lock(&self, is_meant: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
-        let mut waiting = self.parked().filter(|(_, _, park)| **park == Park::Lock);
-        waiting.find(|(at, _, _)| is_meant(&self.bodies[*at])).map(|(at, _, _)| at)
+        self.slots(group_of(LOCK, 1, 0)).find(|at| is_meant(&self.bodies[*at]))
     }
 
     pub(super) fn body(&mut self, at: usize) -> &mut Body<'m> {
@@ -297,148 +418,192 @@ impl<'m> Slots<'m> {
     }
 
     pub(super) fn stage(&self, at: usize) -> Stage {
-        self.states[at].stage
+        self.states.get(at as u32).map_or(Stage::Free, |state| state.stage)
     }
 
+    fn state(&self, at: usize) -> &State {
+        &self.states[at as u32]
+    }
+
+    fn update(&mut self, at: usize, change: impl FnOnce(&mut State)) {
+        let counts = |state: &State| (state.is_active, state.queue() == Queue::Mixed);
+        let before = counts(self.state(at));
+        self.states.update(at as u32, change);
+        let after = counts(self.state(at));
+        self.active = self.active + u32::from(after.0) - u32::from(before.0);
+        self.mixed = self.mixed + u32::from(after.1) - u32::from(before.1);
+    }
+
+    /// Moves an operation to a stage other than [`Stage::Free`].
     pub(super) fn stand(&mut self, at: usize, stage: Stage) {
-        self.census.of(&self.states[at].stage).into_iter().for_each(|count| *count -= 1);
-        self.census.of(&stage).into_iter().for_each(|count| *count += 1);
-        self.states[at].stage = stage;
+        let rests = matches!(stage, Stage::Parked(park) if !park.is_local());
+        self.update(at, |state| {
+            (state.stage, state.is_active) = (stage, state.is_active && !rests)
+        });
+    }
+
+    /// Parks an operation until another releases this inode.
+    pub(super) fn park_busy(&mut self, at: usize, ino: Ino) {
+        self.update(at, |state| state.awaited = ino);
+        self.stand(at, Stage::Parked(Park::Busy));
+    }
+
+    /// Wakes the oldest operation from this age on that waits for an inode, and hands it the baton.
+    pub(super) fn wake_busy(&mut self, ino: Ino, age: u64) {
+        if let Some(slot) = self.states.first(group_of(BUSY, ino.0, age)) {
+            self.update(slot as usize, |it| (it.stage, it.has_baton) = (Stage::Ready, true));
+        }
+    }
+
+    /// If the operation has the baton: the inode, and the age from which waiters follow it.
+    pub(super) fn take_baton(&mut self, at: usize) -> Option<(Ino, u64)> {
+        let State { has_baton, awaited, age, .. } = *self.state(at);
+        has_baton.then(|| {
+            self.update(at, |state| state.has_baton = false);
+            (awaited, age + 1)
+        })
     }
 
     pub(super) fn id(&self, at: usize) -> op::RequestId {
-        self.states[at].id
+        self.state(at).request.map_or(op::RequestId(0), |(id, _)| id)
     }
 
-    /// Slots that may be at work.
-    fn places(&self) -> impl Iterator<Item = usize> + use<> {
-        (0..self.reach).chain(self.requests..self.states.len())
+    fn slots(&self, keys: RangeInclusive<Lookup>) -> impl Iterator<Item = usize> {
+        self.states.range(keys).map(|slot| slot as usize)
     }
 
-    /// Those that are not free.
-    fn at_work(&self) -> impl Iterator<Item = (usize, &State)> {
-        let states = self.places().map(|at| (at, &self.states[at]));
-        states.filter(|(_, at)| !matches!(at.stage, Stage::Free))
+    fn first(&self, queue: Queue) -> Option<usize> {
+        self.slots(all_of(queue)).next()
     }
 
-    /// Those that are parked, with their ages.
-    fn parked(&self) -> impl Iterator<Item = (usize, u64, &Park)> {
-        let parked = self.at_work().filter_map(|(at, state)| match &state.stage {
-            Stage::Parked(park) => Some((at, state.age, park)),
-            Stage::Free | Stage::Ready | Stage::Said | Stage::Moving | Stage::Asking => None,
-        });
-        parked.take(self.census.parked)
+    fn oldest_of(&self, slots: impl Iterator<Item = usize>) -> Option<usize> {
+        slots.min_by_key(|at| self.state(*at).age)
     }
 
-    /// The slot of a request at work.
+    /// The operations without a queue of their own that wait for something of this sort.
+    fn mixed(&self, sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = usize> {
+        let mixed = self.slots(all_of(Queue::Mixed)).take(self.mixed as usize);
+        mixed.filter(move |at| self.state(*at).is_parked(&sort))
+    }
+
+    /// The slot of a request in progress.
     pub(super) fn find(&self, id: op::RequestId) -> Option<usize> {
-        let mut requests = self.at_work().filter(|(at, _)| *at < self.requests);
-        requests.find(|(_, state)| state.id == id).map(|(at, _)| at)
+        self.states.find(Lookup::Request(Some(id))).map(|slot| slot as usize)
     }
 
-    /// The oldest of those whose stage is of this sort.
+    /// The oldest of those whose stage is of this sort; but see
+    /// [`oldest_parked`](Self::oldest_parked).
     pub(super) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
-        let of_sort = self.at_work().filter(|(_, at)| sort(&at.stage));
-        of_sort.min_by_key(|(_, at)| at.age).map(|(at, _)| at)
+        let heads = [Queue::Running, Queue::Backlog, Queue::Said].map(|queue| self.first(queue));
+        let others = heads.into_iter().flatten().chain(self.slots(all_of(Queue::Away)));
+        let parked = self.oldest_parked(|park| sort(&Stage::Parked(*park)));
+        self.oldest_of(others.filter(|at| sort(&self.state(*at).stage)).chain(parked))
     }
 
-    /// The oldest that can run.
+    /// The oldest that can run: it is active, or may become so.
     pub(super) fn oldest_ready(&self) -> Option<usize> {
-        (self.census.ready > 0).then(|| self.oldest(|stage| matches!(stage, Stage::Ready)))?
+        let backlog = if self.active < self.active_max { self.first(Queue::Backlog) } else { None };
+        self.oldest_of(self.first(Queue::Running).into_iter().chain(backlog))
+    }
+
+    /// The same, which is active from now on.
+    pub(super) fn start_oldest_ready(&mut self) -> Option<usize> {
+        let at = self.oldest_ready()?;
+        self.update(at, |state| state.is_active = true);
+        Some(at)
     }
 
     /// The oldest that has something to say.
     pub(super) fn oldest_said(&self) -> Option<usize> {
-        (self.census.said > 0).then(|| self.oldest(|stage| matches!(stage, Stage::Said)))?
+        self.first(Queue::Said)
     }
 
-    /// The oldest that waits for something of this sort.
+    /// The oldest that waits for something of this sort. Of those that wait for a lock or an inode
+    /// it considers only the first group.
     pub(super) fn oldest_parked(&self, sort: impl Fn(&Park) -> bool) -> Option<usize> {
-        let of_sort = self.parked().filter(|(_, _, park)| sort(park));
-        of_sort.min_by_key(|(_, age, _)| *age).map(|(at, _, _)| at)
+        let heads = queues_of(&sort).filter_map(|queue| self.first(queue));
+        self.oldest_of(heads.chain(self.mixed(&sort).next()))
     }
 
     /// The oldest that has something to say for which no lease is needed.
     pub(super) fn oldest_unleased(&self) -> Option<usize> {
-        let unleased = self
-            .at_work()
-            .filter(|(at, state)| state.stage == Stage::Said && self.bodies[*at].unleased);
-        unleased.min_by_key(|(_, at)| at.age).map(|(at, _)| at)
+        self.slots(all_of(Queue::Said)).find(|at| self.bodies[*at].unleased)
     }
 
-    /// Looks which of those that a signal has met should have ended by now. One of them that can
-    /// end: neither the platform nor the device has a part in it at the moment.
+    /// An interrupted request whose time is up and that can end: neither the platform nor the
+    /// device has a part in it at the moment.
     pub(super) fn overdue(
         &mut self,
         now: Instant,
         ends: impl Fn(&Body<'_>) -> bool,
     ) -> Option<usize> {
-        if self.census.signalled == 0 {
-            return None;
-        }
-        for at in 0..self.reach {
-            let body = &mut self.bodies[at];
-            match body.signal {
-                Signal::Due(due) if due <= now => body.signal = Signal::Over,
-                Signal::None | Signal::Due(_) | Signal::Over => {}
-            }
-            let rests = match self.states[at].stage {
+        let due = |at| Lookup::Signal(Signal::Due(at));
+        let can_end = |slots: &Self, at: usize| {
+            let body = &slots.bodies[at];
+            let rests = match slots.state(at).stage {
                 Stage::Ready => true,
                 Stage::Parked(park) => park != Park::Zeroing,
                 Stage::Said => !matches!(body.say, Some(Say::Done(_))),
                 Stage::Free | Stage::Moving | Stage::Asking => false,
             };
-            if rests && body.signal == Signal::Over && ends(body) {
-                return Some(at);
+            rests && ends(body)
+        };
+        // New ones come first, so that ending many in a row does not pass the others each time.
+        while let Some(slot) = self.states.first(due(Instant(0))..=due(now)) {
+            self.states.update(slot, |state| state.signal = Some(Signal::Over));
+            if can_end(self, slot as usize) {
+                return Some(slot as usize);
             }
         }
-        None
+        let over = Lookup::Signal(Signal::Over);
+        self.slots(over..=over).find(|at| can_end(self, *at))
     }
 
-    /// When the next of those that a signal has met is to end.
+    /// When the time of the next interrupted request is up.
     pub(super) fn next_signal(&self) -> Option<Instant> {
-        let signals = self.at_work().map(|(at, _)| self.bodies[at].signal);
-        let signals = signals.filter(|signal| *signal != Signal::None).take(self.census.signalled);
-        let due = signals.filter_map(|signal| match signal {
-            Signal::None | Signal::Over => None,
+        let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
+        match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {
             Signal::Due(due) => Some(due),
-        });
-        due.min()
+            Signal::Over => None,
+        }
     }
 
     /// The oldest that waits for bytes to be set to zero, which has not begun.
     pub(super) fn next_to_zero(&self) -> Option<usize> {
-        let waiting = self
-            .parked()
-            .filter(|(at, _, park)| **park == Park::Zeroing && self.bodies[*at].zero.is_some());
-        waiting.min_by_key(|(_, age, _)| *age).map(|(at, _, _)| at)
+        self.mixed(|park| *park == Park::Zeroing).find(|at| self.bodies[*at].zero.is_some())
     }
 
     /// Lets those run that wait for something of this sort.
     pub(super) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
-        if self.census.parked == 0 {
-            return;
-        }
-        for at in self.places() {
-            if matches!(&self.states[at].stage, Stage::Parked(park) if sort(park)) {
+        for queue in queues_of(&sort) {
+            while let Some(at) = self.first(queue) {
                 self.stand(at, Stage::Ready);
+            }
+        }
+        let mut age = 0;
+        for _ in 0..self.mixed {
+            let Some(slot) = self.states.first(group_of(Queue::Mixed, 0, age)) else { break };
+            age = self.states[slot].age + 1;
+            if self.states[slot].is_parked(&sort) {
+                self.stand(slot as usize, Stage::Ready);
             }
         }
     }
 
     /// Whether any waits for something of this sort.
     pub(super) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
-        self.parked().any(|(_, _, park)| sort(park))
+        self.oldest_parked(sort).is_some()
     }
 
     /// How many do.
     pub(super) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
-        self.parked().filter(|(_, _, park)| sort(park)).count()
+        let queued: u32 = queues_of(&sort).map(|queue| self.states.count(all_of(queue))).sum();
+        queued as usize + self.mixed(&sort).count()
     }
 
     /// The first time that one waits for.
     pub(super) fn next_time(&self) -> Option<Instant> {
-        let time = |park: &Park| if let Park::Until(at) = park { Some(*at) } else { None };
-        self.parked().filter_map(|(_, _, park)| time(park)).min()
+        let time = |at| if let Stage::Parked(Park::Until(at)) = at { Some(at) } else { None };
+        self.mixed(|_| true).filter_map(|at| time(self.stage(at))).min()
     }
 }

@@ -39,6 +39,8 @@ use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, Completion, Endpoint, Instant, StreamId};
 use std::vec::Vec;
 
+mod waiters;
+
 const CLIENT: ClientId = ClientId(7);
 /// The term of the server.
 const TERM: Term = Term::new(5, 0);

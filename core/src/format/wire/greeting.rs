@@ -143,6 +143,9 @@ pub const FEATURE_FILE_LOCKS: u64 = 4;
 pub const FEATURE_HOLDERS: u64 = 8;
 /// Feature: a loan request states its purpose, which decides the reserves that it may use.
 pub const FEATURE_LOAN_PURPOSE: u64 = 16;
+/// In [`Hello::features`]: the server's tables of file locks have room for 16 mounts at their large
+/// limits. A server with small tables does not offer it.
+pub const FEATURE_LARGE_LOCK_TABLES: u64 = 32;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

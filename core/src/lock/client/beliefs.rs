@@ -198,7 +198,7 @@ impl LockClient<'_> {
         self.believed_until = self.believed_until.max(until);
         let goes = lock.revoke.is_some() && !is_active(Mutant::ValidityInRevoke);
         let is_new = now < lock.belief.since.plus(self.unrest.calm(now, name));
-        if valid.is_zero() || goes || is_new || lock.writers_waiting > 0 {
+        if valid.is_zero() || goes || is_new || lock.has_waiting_writer() {
             lock.belief.brief = Told::until(until);
             if let Some(revoke) = lock.revoke.as_mut().filter(|revoke| !revoke.to.reads()) {
                 // The dropping has begun if this was the last user.
@@ -228,7 +228,7 @@ impl LockClient<'_> {
 
     /// The next thing to have forgotten.
     pub fn poll_recall(&mut self) -> Option<Recall> {
-        let slot = self.recalls.pop_front(self.in_recalls)?;
+        let slot = self.recalls.pop_front(&mut self.in_recalls)?;
         let name = self.table.name(slot).expect("a lock that is being given back");
         if let pages @ Some(_) = self.locks[slot as usize].recall_pages() {
             self.relist(slot);
@@ -273,7 +273,7 @@ impl LockClient<'_> {
     /// Whether names that were told under any lock are being forgotten.
     #[must_use]
     pub fn is_recalling(&self, now: Instant) -> bool {
-        let mut revoking = self.revoking.iter(self.in_revoking);
+        let mut revoking = self.revoking.iter(&self.in_revoking);
         revoking.any(|slot| self.locks[slot as usize].is_recalled(now))
     }
 
@@ -317,13 +317,13 @@ impl LockClient<'_> {
     /// Nobody is left who could believe anything.
     pub fn all_forgotten(&mut self, now: Instant) {
         self.believed_until = Instant(0);
-        for slot in 0..self.table.slots() {
+        for slot in 0..self.table.slots_end() {
             self.locks[slot as usize].belief.forget();
             self.locks[slot as usize].pages.forget(Mode::Null);
         }
         let mut next = self.revoking.front();
         while let Some(slot) = next {
-            next = List::next(self.in_revoking, slot);
+            next = List::next(&self.in_revoking, slot);
             self.advance(now, slot);
         }
         self.trim(now);

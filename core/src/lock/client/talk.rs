@@ -27,7 +27,7 @@ impl LockClient<'_> {
         }
         self.term = term;
         self.standing = Standing::Recovering;
-        for slot in 0..self.table.slots() {
+        for slot in 0..self.table.slots_end() {
             let lock = &mut self.locks[slot as usize];
             lock.told = Mode::Null;
             lock.generation = 0;
@@ -85,7 +85,7 @@ impl LockClient<'_> {
     pub fn recover(&mut self, from: Key, batch: &mut [Held]) -> usize {
         assert!(!batch.is_empty(), "a batch must be able to hold something");
         let mut len = 0;
-        for slot in 0..self.table.slots() {
+        for slot in 0..self.table.slots_end() {
             let mode = self.locks[slot as usize].mode;
             let Some(name) = self.table.name(slot) else { continue };
             if mode == Mode::Null || name.start() < from {
@@ -115,7 +115,7 @@ impl LockClient<'_> {
 
     /// The next message for the server. None while it is being told what is held.
     pub fn poll_message(&mut self, now: Instant) -> Option<ToServer> {
-        while let Some(slot) = self.outbox.pop_front(self.in_outbox) {
+        while let Some(slot) = self.outbox.pop_front(&mut self.in_outbox) {
             let message = self.due(slot);
             let lock = &mut self.locks[slot as usize];
             match message {
@@ -219,7 +219,7 @@ impl LockClient<'_> {
                 let op = index / self.limits.holds_per_op;
                 self.unqueue_hold(index);
                 self.ops[op as usize].result = Err(Refused::Server(refusal));
-                self.ready.include(self.in_ready, op);
+                self.ready.include(&mut self.in_ready, op);
             }
         }
         self.relist(slot);
@@ -248,7 +248,7 @@ impl LockClient<'_> {
 
     fn go_live(&mut self) {
         self.standing = Standing::Live;
-        for slot in 0..self.table.slots() {
+        for slot in 0..self.table.slots_end() {
             if self.table.name(slot).is_some() {
                 self.relist(slot);
             }

@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// How soon the leader is asked again.
 const AGAIN: Duration = Duration::from_millis(2);
 /// The most that a leader knows of a file: locks, waits, and a mount for each of the two calls.
-const HOLDERS_MAX: usize = (Limits::STANDARD.locks + Limits::STANDARD.waits + 2) as usize;
+const HOLDERS_MAX: usize = (Limits::LARGE.locks + Limits::LARGE.waits + 2) as usize;
 
 /// Who holds a lock, waits for one, or decides alone.
 type Holder = Message<Ask>;

@@ -1,0 +1,296 @@
+//! The lock requests of a mount's programs, indexed by what has to happen to each next.
+//!
+//! The [client](super::client) has the state diagram. Each query takes logarithmic time, however
+//! many requests wait.
+
+use super::client::{AskId, Outcome, Want};
+use super::{Family, File, FileLock};
+use crate::arena::{Arena, ArenaFull};
+use crate::format::Ino;
+use crate::indexed::{Indexed, Record};
+use crate::mutant::{Mutant, is_active};
+use core::ops::Index;
+use outrider_hal::Instant;
+
+/// The state of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The mount has not looked at it yet.
+    New,
+    /// The mount could not decide it alone.
+    Unsent,
+    Sent,
+    /// It waits at the leader.
+    Parked,
+    Cancelling,
+    /// Refused once. It is sent again at this time, which the next step sets.
+    Doubted(Option<Instant>),
+    Over(Outcome),
+}
+
+impl Stage {
+    /// Whether the leader will still say something about the request.
+    pub(super) fn is_at_leader(self) -> bool {
+        matches!(self, Stage::Sent | Stage::Parked | Stage::Cancelling)
+    }
+}
+
+/// A request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Request {
+    /// The call that waits for the answer, if any does.
+    pub(super) id: Option<AskId>,
+    /// Its number in messages; later requests have greater ones.
+    pub(super) number: u64,
+    pub(super) user: u32,
+    pub(super) want: Want,
+    pub(super) lock: FileLock,
+    pub(super) stage: Stage,
+    pub(super) is_cancelled: bool,
+    /// The leader has refused it before.
+    pub(super) was_refused: bool,
+    /// A flock conversion that has to wait, and so drops the old lock first.
+    pub(super) lets_go: bool,
+    /// The leader has no room for the file's locks.
+    pub(super) is_crowded: bool,
+    /// A downgrade that the leader may have applied. If it fails, the old lock is not restored.
+    pub(super) is_weakened: bool,
+}
+
+impl Request {
+    /// Whether it is sent again if the leader refuses it.
+    pub(super) fn doubts(&self) -> bool {
+        (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
+            && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
+    }
+
+    /// Whether a program is in a call for this lock, and may still get it.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.id.is_some() && self.is_open() && matches!(self.want, Want::Try | Want::Wait)
+    }
+
+    /// The final stage for an outcome.
+    pub(super) fn ends(&self, outcome: Outcome) -> Stage {
+        match (outcome, self.is_weakened) {
+            (Outcome::Done, _) | (_, false) => Stage::Over(outcome),
+            (_, true) => Stage::Over(Outcome::Lost),
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        !matches!(self.stage, Stage::Over(_))
+    }
+
+    /// Whether it is over, with an outcome that the mount needs no lease to deliver.
+    fn is_aborted(&self) -> bool {
+        matches!(self.stage, Stage::Over(Outcome::Interrupted | Outcome::Lost))
+    }
+
+    fn next_step(&self) -> Option<Next> {
+        match self.stage {
+            Stage::New | Stage::Unsent => Some(Next::Send),
+            Stage::Parked => self.is_cancelled.then_some(Next::Send),
+            Stage::Sent | Stage::Cancelling => None,
+            Stage::Doubted(due) => Some(Next::Retry(due)),
+            Stage::Over(_) if self.id.is_none() || self.is_aborted() => Some(Next::Answer),
+            Stage::Over(_) => Some(Next::AnswerUnderLease),
+        }
+    }
+}
+
+/// What has to happen to a request next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Next {
+    Send,
+    Retry(Option<Instant>),
+    Answer,
+    AnswerUnderLease,
+}
+
+/// A `u64` at the end of a key is the request's number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    New(u64),
+    AtLeader(u64),
+    Call(u64),
+    Next(Next, u64),
+    /// Open requests, by owner id.
+    Open(File, u64, u64),
+    /// Unlocks of ranges that the leader has not confirmed.
+    Unlock(Ino, u64),
+    /// Calls that a signal has interrupted.
+    Cancelled(u64),
+    /// Open requests but unlocks: whether they count as waiters, and their user.
+    User(bool, u32),
+}
+
+impl Record for Request {
+    type Key = Key;
+
+    fn index_of(key: &Key) -> usize {
+        match key {
+            Key::New(_) | Key::AtLeader(_) => 0,
+            Key::Call(_) => 1,
+            Key::Next(..) => 2,
+            Key::Open(..) => 3,
+            Key::Unlock(..) => 4,
+            Key::Cancelled(_) => 5,
+            Key::User(..) => 6,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<Key> {
+        let Request { id, number, want, lock: FileLock { file, owner, .. }, .. } = *self;
+        match index {
+            0 if self.stage == Stage::New => Some(Key::New(number)),
+            0 => self.stage.is_at_leader().then_some(Key::AtLeader(number)),
+            1 => id.map(|id| Key::Call(id.0)),
+            2 => self.next_step().map(|next| Key::Next(next, number)),
+            3 => self.is_open().then_some(Key::Open(file, owner.id, number)),
+            4 => (self.is_open() && (want, file.family) == (Want::Give, Family::Ranges))
+                .then_some(Key::Unlock(file.ino, number)),
+            5 => (self.is_cancelled && id.is_some() && !self.is_aborted())
+                .then_some(Key::Cancelled(number)),
+            _ => (self.is_open() && want != Want::Give)
+                .then_some(Key::User(want != Want::Try, self.user)),
+        }
+    }
+}
+
+/// The requests. Queries return slots.
+pub(super) struct Requests<'m> {
+    table: Indexed<'m, Request, 7>,
+    /// The number of the latest request.
+    number: u64,
+}
+
+impl<'m> Requests<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, capacity: u32) -> Result<Self, ArenaFull> {
+        Ok(Requests { table: Indexed::carve(arena, capacity)?, number: 0 })
+    }
+
+    pub(super) fn len(&self) -> u32 {
+        self.table.len()
+    }
+
+    pub(super) fn last_number(&self) -> u64 {
+        self.number
+    }
+
+    /// Adds a request. The caller has made sure that there is room.
+    pub(super) fn push(
+        &mut self,
+        id: Option<AskId>,
+        user: u32,
+        want: Want,
+        lock: FileLock,
+        stage: Stage,
+    ) {
+        self.number += 1;
+        let request = Request {
+            id,
+            number: self.number,
+            user,
+            want,
+            lock,
+            stage,
+            is_cancelled: false,
+            was_refused: false,
+            lets_go: false,
+            is_crowded: false,
+            is_weakened: false,
+        };
+        self.table.insert(request).expect("admission leaves room");
+    }
+
+    pub(super) fn remove(&mut self, slot: u32) -> Request {
+        self.table.remove(slot)
+    }
+
+    pub(super) fn update(&mut self, slot: u32, change: impl FnOnce(&mut Request)) {
+        self.table.update(slot, change);
+    }
+
+    pub(super) fn set_stage(&mut self, slot: u32, stage: Stage) {
+        self.update(slot, |request| request.stage = stage);
+    }
+
+    /// Ends a request with an outcome.
+    pub(super) fn end(&mut self, slot: u32, outcome: Outcome) {
+        self.update(slot, |request| request.stage = request.ends(outcome));
+    }
+
+    /// The first slot from `from` on that has a request.
+    pub(super) fn next_slot(&self, from: u32) -> Option<u32> {
+        (from..self.table.slots_end()).find(|slot| self.table.get(*slot).is_some())
+    }
+
+    pub(super) fn of_call(&self, id: AskId) -> Option<u32> {
+        self.table.find(Key::Call(id.0))
+    }
+
+    pub(super) fn at_leader(&self, number: u64) -> Option<u32> {
+        self.table.find(Key::AtLeader(number))
+    }
+
+    pub(super) fn oldest_new(&self) -> Option<u32> {
+        self.table.first(Key::New(0)..=Key::New(u64::MAX))
+    }
+
+    /// The oldest request from number `from` on that is due for this.
+    pub(super) fn oldest_for(&self, next: Next, from: u64) -> Option<u32> {
+        self.table.first(Key::Next(next, from)..=Key::Next(next, u64::MAX))
+    }
+
+    /// The doubted request that is due first, and when; those without a time come before.
+    pub(super) fn next_retry(&self) -> Option<(u32, Option<Instant>)> {
+        let last = Key::Next(Next::Retry(Some(Instant(u64::MAX))), u64::MAX);
+        let slot = self.table.first(Key::Next(Next::Retry(None), 0)..=last)?;
+        let Stage::Doubted(due) = self[slot].stage else { unreachable!("it is to be retried") };
+        Some((slot, due))
+    }
+
+    /// The oldest interrupted call from number `from` on.
+    pub(super) fn oldest_cancelled(&self, from: u64) -> Option<u32> {
+        self.table.first(Key::Cancelled(from)..=Key::Cancelled(u64::MAX))
+    }
+
+    /// Whether an unlock of ranges of an inode, up to this number, is unconfirmed.
+    pub(super) fn has_unlock(&self, ino: Ino, number: u64) -> bool {
+        self.table.first(Key::Unlock(ino, 0)..=Key::Unlock(ino, number)).is_some()
+    }
+
+    /// The open requests for the file and owner of a lock.
+    pub(super) fn open_like(&self, lock: &FileLock) -> impl Iterator<Item = &Request> {
+        let key = |number| Key::Open(lock.file, lock.owner.id, number);
+        self.table.range(key(0)..=key(u64::MAX)).map(|slot| &self[slot])
+    }
+
+    /// Changes all open requests for a file.
+    pub(super) fn update_file(&mut self, file: File, change: impl Fn(&mut Request)) {
+        let (mut from, last) = (Key::Open(file, 0, 0), Key::Open(file, u64::MAX, u64::MAX));
+        while let Some(slot) = self.table.first(from..=last) {
+            from = Key::Open(file, self[slot].lock.owner.id, self[slot].number + 1);
+            self.update(slot, &change);
+        }
+    }
+
+    /// The number of requests that may wait: those of one user, or of all.
+    pub(super) fn waiters(&self, user: Option<u32>) -> u32 {
+        let (first, last) = (user.unwrap_or(0), user.unwrap_or(u32::MAX));
+        self.table.count(Key::User(true, first)..=Key::User(true, last))
+    }
+
+    /// The number of a user's open requests, without unlocks.
+    pub(super) fn of_user(&self, user: u32) -> u32 {
+        self.waiters(Some(user)) + self.table.count(Key::User(false, user)..=Key::User(false, user))
+    }
+}
+
+impl Index<u32> for Requests<'_> {
+    type Output = Request;
+
+    fn index(&self, slot: u32) -> &Request {
+        &self.table[slot]
+    }
+}

@@ -1,0 +1,262 @@
+//! File locks in large numbers, at the limits of users and mounts, and under leaders with less room.
+
+use super::std::vec::Vec;
+use super::{RANGES, byte, new_client, new_server};
+use crate::file_locks::client::{self, AskId, FileLockClient, Outcome, Tables, Want};
+use crate::file_locks::server::{self, FileLockServer};
+use crate::file_locks::{Ask, File, FileLock, Kind, Message, Owner, Span, Tell};
+use crate::format::{ClientId, Ino};
+use crate::mutant::{Mutant, activate};
+use crate::node::More;
+use crate::quota::{Limit, LimitReached};
+
+const MOUNT: ClientId = ClientId(1);
+const OTHER: ClientId = ClientId(2);
+const USER: u32 = 1000;
+
+/// A mount with the limits of a hosted one, and its leader.
+struct Pair {
+    mount: FileLockClient<'static>,
+    leader: FileLockServer<'static>,
+    calls: u64,
+}
+
+impl Pair {
+    fn new(tables: Tables) -> Pair {
+        let (mount, leader) = (client::Limits::LARGE, server::Limits::SMALL);
+        let mut pair = Pair { mount: new_client(&mount), leader: new_server(&leader), calls: 0 };
+        pair.elect(tables);
+        assert!(pair.settle());
+        pair
+    }
+
+    fn elect(&mut self, tables: Tables) {
+        let large = server::Limits { locks: 1 << 18, waits: 1 << 15, ..server::Limits::LARGE };
+        self.leader =
+            new_server(if tables == Tables::Large { &large } else { &server::Limits::SMALL });
+        self.mount.handle_leader(tables);
+    }
+
+    /// Exchanges messages; returns whether that comes to an end without a violation.
+    fn settle(&mut self) -> bool {
+        for _ in 0..5000 {
+            self.mount.step();
+            let batch = self.mount.poll_batch();
+            let mut told = Vec::new();
+            for asked in &batch {
+                let Ok(answer) = self.leader.handle(MOUNT, asked) else { return false };
+                told.push(answer);
+                if asked.what == Ask::Reported {
+                    self.leader.recovered();
+                }
+            }
+            while self.leader.step() == More::Yes {}
+            told.extend(core::iter::from_fn(|| self.leader.poll_message(MOUNT)));
+            if told.is_empty() {
+                return true;
+            }
+            told.iter().for_each(|told| self.mount.handle(told).unwrap());
+        }
+        false
+    }
+
+    fn begin(&mut self, user: u32, want: Want, lock: FileLock) {
+        self.calls += 1;
+        self.mount.begin(AskId(self.calls), user, want, &lock).unwrap();
+    }
+
+    fn call(&mut self, user: u32, want: Want, lock: FileLock) -> Option<Outcome> {
+        self.begin(user, want, lock);
+        assert!(self.settle());
+        self.mount.poll_answer(true).map(|(_, outcome)| outcome)
+    }
+
+    /// The leader's answer to another mount.
+    fn ask(&mut self, what: Ask, lock: FileLock) -> Tell {
+        self.calls += 1;
+        self.leader.handle(OTHER, &Message { what, request: self.calls, lock }).unwrap().what
+    }
+}
+
+fn of_file(ino: u64) -> FileLock {
+    FileLock { file: File { ino: Ino(ino), ..RANGES }, ..byte(0, 10) }
+}
+
+fn owned(id: u64, lock: FileLock) -> FileLock {
+    FileLock { owner: Owner { client: ClientId(0), id }, ..lock }
+}
+
+#[test]
+fn user_at_the_limit_of_locks_is_refused_while_other_users_get_theirs() {
+    for (tables, max) in [(Tables::Large, 1 << 17), (Tables::Small, 2048)] {
+        let mut pair = Pair::new(tables);
+        for at in 0..max {
+            let lock = byte(2 * u64::from(at), 10);
+            assert_eq!(pair.call(USER, Want::Try, lock), Some(Outcome::Done), "lock {at}");
+        }
+        assert_eq!(pair.call(USER, Want::Try, of_file(2)), Some(Outcome::NoLocks));
+        let reached = LimitReached { limit: Limit::FileLocks, user: Some(USER), max };
+        assert_eq!(pair.mount.poll_limit(), Some(reached));
+        assert_eq!(pair.call(USER + 1, Want::Try, of_file(2)), Some(Outcome::Done));
+        assert_eq!(pair.call(USER, Want::Give, byte(0, 10)), Some(Outcome::Done));
+        assert_eq!(pair.call(USER, Want::Try, of_file(3)), Some(Outcome::Done));
+    }
+}
+
+#[test]
+fn user_at_the_limit_of_waiters_is_refused_while_other_users_wait() {
+    let mut pair = Pair::new(Tables::Large);
+    assert_eq!(pair.call(USER, Want::Try, byte(0, 10)), Some(Outcome::Done));
+    let max = 1 << 14;
+    (1..=u64::from(max)).for_each(|id| pair.begin(USER, Want::Wait, owned(id, byte(0, 11))));
+    assert_eq!(pair.call(USER, Want::Wait, owned(1 << 20, byte(0, 11))), Some(Outcome::NoLocks));
+    let reached = LimitReached { limit: Limit::FileLockWaiters, user: Some(USER), max };
+    assert_eq!(pair.mount.poll_limit(), Some(reached));
+    assert_eq!(pair.call(USER + 1, Want::Wait, owned(1 << 21, byte(0, 11))), None);
+    assert_eq!(pair.call(USER + 1, Want::Wait, of_file(2)), Some(Outcome::Done));
+}
+
+/// Queues waiters for one byte, two readers for each writer, and lets each unlock when it has the
+/// lock. Returns whether all were served in order, the readers together, with constant work each.
+fn queue_is_served(count: u64) -> bool {
+    let mut pair = Pair::new(Tables::Large);
+    let lock = |id| {
+        let kind = if id % 3 == 0 { Kind::Exclusive } else { Kind::Shared };
+        owned(id, FileLock { kind, ..byte(0, 0) })
+    };
+    // With a lock of the first mount the file stays with the leader.
+    pair.call(USER, Want::Try, byte(9, 10));
+    assert_eq!(pair.ask(Ask::Wait, lock(0)), Tell::Waits);
+    assert!(pair.settle());
+    (1..count).for_each(|id| assert_eq!(pair.ask(Ask::Wait, lock(id)), Tell::Waits));
+    let mut next = 0;
+    while next < count {
+        let granted: Vec<_> = core::iter::from_fn(|| pair.leader.poll_message(OTHER)).collect();
+        let end = next + if next % 3 == 0 { 1 } else { 2 };
+        if !granted.iter().map(|told| told.lock.owner.id).eq(next..end) {
+            return false;
+        }
+        (next..end).for_each(|id| assert_eq!(pair.ask(Ask::Give, lock(id)), Tell::Done));
+        next = end;
+    }
+    pair.leader.judged() < 8 * count
+}
+
+#[test]
+fn ten_thousand_waiters_are_served_in_order_with_constant_work_each() {
+    assert!(queue_is_served(10_002));
+}
+
+/// Whether a reader that is queued behind a writer gets the lock when the writer is interrupted.
+fn cancel_wakes_next() -> bool {
+    let mut pair = Pair::new(Tables::Large);
+    let shared = FileLock { kind: Kind::Shared, ..byte(0, 10) };
+    pair.call(USER, Want::Try, shared);
+    pair.call(USER, Want::Wait, owned(1, byte(0, 11)));
+    let writer = AskId(pair.calls);
+    assert_eq!(pair.call(USER, Want::Wait, owned(2, shared)), None);
+    pair.mount.cancel(writer, true);
+    pair.settle() && pair.mount.held_count() == 2
+}
+
+#[test]
+fn interrupted_waiter_lets_those_behind_it_go_on() {
+    assert!(cancel_wakes_next());
+}
+
+#[test]
+fn cycle_that_a_grant_closes_is_detected() {
+    let mut pair = Pair::new(Tables::Large);
+    let mut call = |id, want, at| pair.call(USER, want, owned(id, byte(at, 10)));
+    assert_eq!([call(1, Want::Try, 10), call(2, Want::Try, 20)], [Some(Outcome::Done); 2]);
+    // Owner 3 holds something too, so it comes before owner 2 for byte 10.
+    assert_eq!(call(3, Want::Try, 30), Some(Outcome::Done));
+    let waits = [call(3, Want::Wait, 10), call(2, Want::Wait, 10), call(3, Want::Wait, 20)];
+    assert_eq!(waits, [None; 3]);
+    let first = call(1, Want::Give, 10);
+    let rest = core::iter::from_fn(|| pair.mount.poll_answer(true).map(|(_, outcome)| outcome));
+    let outcomes: Vec<_> = first.into_iter().chain(rest).collect();
+    assert_eq!(outcomes, [Outcome::Done, Outcome::Deadlock, Outcome::Done]);
+}
+
+#[test]
+fn locks_of_a_departed_mount_are_freed_in_bounded_steps() {
+    let mut pair = Pair::new(Tables::Large);
+    (1..=3000).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    assert!(pair.settle());
+    assert_eq!(pair.ask(Ask::Wait, of_file(2000)), Tell::Waits);
+    pair.leader.forget(MOUNT);
+    assert!(pair.leader.held().count() > 2000);
+    while pair.leader.step() == More::Yes {}
+    assert_eq!(pair.leader.poll_message(OTHER).map(|told| told.what), Some(Tell::Granted));
+    assert_eq!(pair.leader.held().count(), 1);
+}
+
+/// Whether a mount with more locks than the next leader has room for keeps them exclusive without
+/// being evicted, and reports them once enough are released.
+fn outlives_small_leader() -> bool {
+    let mut pair = Pair::new(Tables::Large);
+    (1..=5000).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    assert!(pair.settle());
+    assert_eq!(core::iter::from_fn(|| pair.mount.poll_answer(true)).count(), 5000);
+    pair.elect(Tables::Small);
+    if !pair.settle() {
+        return false;
+    }
+    assert_eq!(pair.mount.poll_limit().map(|it| it.limit), Some(Limit::ReportedFileLocks));
+    assert_eq!(pair.ask(Ask::Try, of_file(1)), Tell::Waits);
+    assert_eq!(pair.call(USER + 1, Want::Try, of_file(9000)), Some(Outcome::NoLocks));
+    for ino in 101..=5000 {
+        let all = FileLock { span: Span::ALL, ..of_file(ino) };
+        assert_eq!(pair.call(USER, Want::Give, all), Some(Outcome::Done));
+    }
+    assert_eq!(pair.leader.poll_message(OTHER).map(|told| told.what), Some(Tell::Refused));
+    pair.call(USER + 1, Want::Try, of_file(9000)) == Some(Outcome::Done)
+}
+
+#[test]
+fn mount_with_many_locks_is_not_evicted_by_a_leader_with_small_tables() {
+    assert!(outlives_small_leader());
+}
+
+/// Whether a mount stops yielding files to a leader whose table is full, refuses new locks
+/// quickly, and gets them again when there is room.
+fn survives_full_leader() -> bool {
+    let mut pair = Pair::new(Tables::Small);
+    // Another mount fills all but one entry, in a file that a lock of this one keeps at the leader.
+    pair.call(USER, Want::Try, owned(1, byte(1, 10)));
+    pair.ask(Ask::Try, byte(4, 0));
+    assert!(pair.settle());
+    (3..4096).for_each(|at| assert_eq!(pair.ask(Ask::Try, byte(2 * at, 0)), Tell::Granted));
+    (2..700).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    if !pair.settle() {
+        return false;
+    }
+    let outcomes: Vec<_> = core::iter::from_fn(|| pair.mount.poll_answer(true)).collect();
+    assert_eq!(outcomes.len(), 698, "each call is answered");
+    assert!(outcomes.iter().any(|(_, outcome)| *outcome == Outcome::NoLocks));
+    assert_eq!(pair.mount.poll_limit().map(|it| it.limit), Some(Limit::LeaderFileLocks));
+    pair.ask(Ask::Give, FileLock { span: Span::ALL, ..byte(0, 0) });
+    pair.call(USER, Want::Try, of_file(9000)) == Some(Outcome::Done)
+}
+
+#[test]
+fn full_leader_causes_quick_refusals_until_it_has_room() {
+    assert!(survives_full_leader());
+}
+
+#[test]
+fn mutants_of_file_lock_limits_are_caught() {
+    let checks: [(Mutant, fn() -> bool); 4] = [
+        (Mutant::GrantWakesNoWaiter, || queue_is_served(30)),
+        (Mutant::CancelWakesNoWaiter, cancel_wakes_next),
+        (Mutant::SmallLeaderOverfilled, outlives_small_leader),
+        (Mutant::FullLeaderPestered, survives_full_leader),
+    ];
+    for (mutant, check) in checks {
+        activate(Some(mutant));
+        let passes = check();
+        activate(None);
+        assert!(!passes, "{mutant:?}");
+    }
+}
