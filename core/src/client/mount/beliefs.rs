@@ -148,6 +148,9 @@ impl Mount<'_> {
         body.deletes.is_none()
             && is_recalled(&self.locks, now, &body.request.op.changed_dirs())
             && body.task.ending(&body.request.op, false) == Some(Err(OpError::Interrupted))
+            // Threads that the platform cannot identify share pid 0, so one of them could be
+            // refused twice. The recall then waits for the TTL instead.
+            && body.request.caller.pid != 0
             && !self.turned_back.has(body.request.caller.pid)
     }
 

@@ -363,7 +363,11 @@ impl Rig {
     }
 
     fn submit(&mut self, id: u64, op: Op) -> bool {
-        let (caller, now) = (Caller::new(0, 0, 0), Time::default());
+        self.submit_from(1, id, op)
+    }
+
+    fn submit_from(&mut self, pid: u32, id: u64, op: Op) -> bool {
+        let (caller, now) = (Caller::new(0, 0, pid), Time::default());
         let request = Request { caller, now, op, lent: None };
         self.mount.submit(self.now, RequestId(id), request).is_ok()
     }
@@ -881,7 +885,7 @@ fn nothing_goes_back_while_data_are_written_to_it() {
 /// The kernel believes in something in a directory, and a process is about to take a name away
 /// there, for which the mount waits for more than reading. Another mount came first: whether the
 /// process is sent away, so that the kernel can forget.
-fn is_turned_back() -> bool {
+fn is_turned_back(pid: u32) -> bool {
     let mut limits = MountLimits::small();
     limits.locks.valid = Duration::from_secs(1);
     let mut rig = Rig::with(&limits);
@@ -894,13 +898,16 @@ fn is_turned_back() -> bool {
     rig.run(Duration::from_secs(1));
     let dir = Ino(1 << 10);
     assert_eq!(rig.mount.locks.believe(rig.now, &LockName::inode(dir)), limits.locks.valid);
-    assert!(rig.submit(2, Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() }));
+    assert!(rig.submit_from(pid, 2, Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() }));
     rig.run(3 * STEP);
     assert_eq!(rig.asked, [(LockName::inode(dir), Mode::Write)]);
     rig.revoke();
     rig.run(5 * STEP);
+    if pid == 0 {
+        return rig.answers.contains(&(RequestId(2), Err(OpError::Stale)));
+    }
     let runs = rig.mount.counters().runs;
-    assert!(rig.submit(3, Op::Getattr { ino: dir }));
+    assert!(rig.submit_from(pid, 3, Op::Getattr { ino: dir }));
     rig.run(STEP);
     let stays_away = rig.mount.counters().runs == runs;
     let recall = rig.mount.poll_recall().unwrap();
@@ -911,11 +918,16 @@ fn is_turned_back() -> bool {
 }
 
 #[test]
+fn unidentified_thread_gets_no_estale_retry() {
+    assert!(!is_turned_back(0));
+}
+
+#[test]
 fn who_is_in_the_way_of_a_recall_is_turned_back() {
-    assert!(is_turned_back());
+    assert!(is_turned_back(1));
     for mutant in [Mutant::StaleNotAnswered, Mutant::RepeatedInRecall] {
         activate(Some(mutant));
-        let turned_back = is_turned_back();
+        let turned_back = is_turned_back(1);
         activate(None);
         assert!(!turned_back, "{mutant:?}");
     }
