@@ -78,8 +78,10 @@ use outrider_core::client::op::{Request, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
 
 mod abandoned;
+mod atime;
 mod buffer;
 mod caller;
 mod chattr;
@@ -117,6 +119,10 @@ pub trait Filesystem: Send + Sync + 'static {
     /// Takes what this process asks about a lock of a file, without waiting; it is answered as a
     /// request is. Comes only with [`Options::file_locks`].
     fn handle_lock(&self, id: RequestId, pid: u32, want: Want, lock: &FileLock);
+
+    /// The next request reads this inode. Comes only with [`Options::relatime`], and is not
+    /// answered.
+    fn handle_access(&self, _ino: Ino, _now: Time) {}
 
     /// A process has closed a descriptor of a file, so that its locks by fcntl(2) end. Comes only
     /// with [`Options::file_locks`], and is not answered.

@@ -44,6 +44,7 @@
 //! What this module deliberately doesn't know: what an operation does, and who drives the core.
 
 mod ahead;
+mod atime;
 mod beliefs;
 mod core;
 mod crew;

@@ -38,6 +38,8 @@ pub struct Mounted {
     pub source: OsString,
     /// The kernel checks who may do what, and asks a mount for what it needs to know for that.
     pub checked: bool,
+    /// It is writable, and not `noatime`.
+    pub updates_atime: bool,
 }
 
 impl Mounted {
@@ -197,7 +199,9 @@ fn parse(line: &[u8]) -> Option<Mounted> {
     let options = String::from_utf8_lossy(fields.next().unwrap_or_default());
     let checked = options.split(',').any(|option| option == "default_permissions");
     let owner = options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok());
-    Some(Mounted { id, device, path, flags, owner, kind, source, checked })
+    let mut all = flags.split(',').chain(options.split(','));
+    let updates_atime = !all.any(|option| matches!(option, "ro" | "noatime"));
+    Some(Mounted { updates_atime, id, device, path, flags, owner, kind, source, checked })
 }
 
 /// Blanks, tabs, newlines and backslashes stand as a backslash and three octal digits.
@@ -247,6 +251,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().canonicalize().unwrap();
         let mount = |path: &str, kind: &str| Mounted {
+            updates_atime: false,
             id: 1,
             flags: "rw".to_owned(),
             owner: Some(0),

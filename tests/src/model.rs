@@ -265,6 +265,15 @@ impl Model {
             }
             Op::Getattr { ino } => Ok(Reply::Attr(self.node(*ino)?.attr).into()),
             Op::Setattr { ino, handle, set } => self.setattr(user, now, *ino, *handle, set),
+            Op::UpdateAtime { ino } => {
+                let attr = &mut self.node_mut(*ino)?.attr;
+                let is_due =
+                    attr.atime <= attr.mtime.max(attr.ctime) || now.sec - attr.atime.sec >= 86_400;
+                if is_due && !attr.protection.immutable {
+                    attr.atime = now;
+                }
+                Ok(Reply::Empty.into())
+            }
             Op::Access { ino, mask } => {
                 self.node(*ino)?.may(user, *mask)?;
                 Ok(Reply::Empty.into())

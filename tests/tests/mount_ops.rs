@@ -88,6 +88,7 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Getattr { ino }
         | Op::Setattr { ino, .. }
         | Op::Access { ino, .. }
+        | Op::UpdateAtime { ino }
         | Op::Readlink { ino }
         | Op::Open { ino, .. }
         | Op::Release { ino, .. }
@@ -210,6 +211,7 @@ impl<'m> Play<'m> {
             0..=4 => Op::Lookup { dir: self.dir(mount), name: self.name() },
             5 if self.rng.chance(Chance::EVEN) => Op::Getattr { ino: self.any(mount) },
             5 => Op::Find { ino: self.dir(mount), parent: self.rng.chance(Chance::EVEN) },
+            6 if self.rng.chance(Chance::EVEN) => Op::UpdateAtime { ino: self.any(mount) },
             6 => Op::Access { ino: self.any(mount), mask: self.rng.below(8) as u8 },
             7 => return (Op::Readlink { ino: self.any(mount) }, room),
             8 => {

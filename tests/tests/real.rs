@@ -13,6 +13,7 @@ mod process;
 mod volume;
 
 mod acls;
+mod atime;
 mod changes;
 mod check_live;
 mod cluster;

@@ -44,6 +44,7 @@
 
 mod access;
 mod acls;
+mod atime;
 mod attrs;
 mod changes;
 mod data;
@@ -285,6 +286,8 @@ pub struct Task {
     changed: bool,
     /// The size that was asked for is set; what is behind it has still to be removed.
     resized: bool,
+    /// The access time was found due for an update, under the shared lock.
+    atime_due: bool,
     /// The inode that an entry named when an earlier run looked.
     guess: Option<Ino>,
     pair: Option<Pair>,
@@ -344,6 +347,7 @@ impl Task {
             released: Vec::new(),
             changed: false,
             resized: false,
+            atime_due: false,
             guess: None,
             pair: None,
             walk: None,
@@ -619,6 +623,7 @@ impl Run<'_, '_, '_, '_> {
             Op::Getattr { ino } => self.getattr(*ino),
             Op::Setattr { ino, handle, set } => self.setattr(*ino, *handle, set),
             Op::Access { ino, mask } => self.access(*ino, *mask),
+            Op::UpdateAtime { ino } => self.update_atime(*ino),
             Op::Readlink { ino } => self.readlink(*ino),
             Op::Symlink { dir, name } => self.symlink(*dir, name.name()),
             Op::Mknod { dir, name, mode, node } => self.mknod(*dir, name.name(), *mode, *node),

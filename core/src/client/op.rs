@@ -53,7 +53,7 @@
 //! # Times
 //!
 //! "atime", "mtime" and "ctime" below say which times of which inode become [`Request::now`].
-//! Reading doesn't persist atime.
+//! A read leaves atime alone; a platform that keeps access times submits [`Op::UpdateAtime`].
 //!
 //! # Set-user-ID and set-group-ID
 //!
@@ -221,6 +221,12 @@ pub enum Op {
         ino: Ino,
         /// Bits 2 read, 1 write, 0 execute or search, as in a mode.
         mask: u8,
+    },
+    /// Records a read. atime, if that is not later than mtime or ctime, or is a day old, and the
+    /// inode is not immutable. No permission needed. [`Reply::Empty`].
+    UpdateAtime {
+        /// The inode.
+        ino: Ino,
     },
     /// A symlink's target, into the lent memory. [`Invalid`](OpError::Invalid) for anything else.
     /// [`Reply::Bytes`].
@@ -542,6 +548,7 @@ impl Op {
         match self {
             Op::Open { how, .. } => how.access.writes() || how.truncate,
             Op::Setattr { .. }
+            | Op::UpdateAtime { .. }
             | Op::Symlink { .. }
             | Op::Mknod { .. }
             | Op::Mkdir { .. }

@@ -105,6 +105,7 @@ const VALID_PART: u32 = 3;
 /// sync_timeout=SECONDS, how long sync, syncfs and umount(2) wait for the mount (default 30);
 /// context=, fscontext=, defcontext= and rootcontext= for SELinux; acl and user_xattr, which change
 /// nothing;
+/// noatime (the default) or relatime, to keep access times; nodiratime, to exempt directories;
 /// noserver=wait or noserver=eio:SECONDS, what requests do while no server can be reached;
 /// quorum_slot_nr=NR, to run the metadata server of this slot beside the mount, see below;
 /// fence=PROGRAM, with a slot, which is --fence of outrider server;
@@ -795,6 +796,8 @@ fn attach(
         nodev: parsed.nodev,
         nosuid: parsed.nosuid,
         noexec: parsed.noexec,
+        relatime: parsed.relatime,
+        nodiratime: parsed.nodiratime,
         fuseblk: match parsed.fuseblk {
             Some(true) => Fuseblk::Required,
             None if !parsed.read_only => Fuseblk::Preferred,

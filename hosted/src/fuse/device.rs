@@ -12,6 +12,7 @@
 //!   is written at most once. An interrupt for a request that the file system doesn't know is sent
 //!   back to the kernel.
 
+use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
 use super::decode::{self, Caching, Form};
 use super::encode;
@@ -60,6 +61,8 @@ pub(super) struct Device {
     /// Some program has asked for a lock by fcntl(2), which ends when its process closes the file.
     /// Before that the kernel need not tell of readers that close theirs.
     has_locked: AtomicBool,
+    /// Present if reads update access times.
+    relatime: Option<Relatime>,
     superblock: Superblock,
 }
 
@@ -225,6 +228,7 @@ impl Mount {
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
         let intake = Intake::new(READERS)?;
+        let relatime = Relatime::new(options)?;
         let (fd, point) = mounting::attach(at, options)?;
         let device = Arc::new(Device {
             fd,
@@ -236,6 +240,7 @@ impl Mount {
             writes_copies: AtomicBool::new(false),
             intake,
             has_locked: AtomicBool::new(false),
+            relatime: relatime.map(|relatime| relatime.of(point.device())),
             superblock: Superblock::default(),
         });
         let (maps_shared, has_locks, readers) = (false, false, Mutex::default());

@@ -58,6 +58,10 @@ pub struct Options {
     pub nosuid: bool,
     /// Nothing can be executed.
     pub noexec: bool,
+    /// Reads update access times. Otherwise the mount table says `noatime`.
+    pub relatime: bool,
+    /// Directories are exempt from that.
+    pub nodiratime: bool,
     /// The file system type to use.
     pub fuseblk: Fuseblk,
     /// SELinux options such as `context="..."`, passed to the kernel as they are.
@@ -83,6 +87,8 @@ impl Default for Options {
             nodev: false,
             nosuid: false,
             noexec: false,
+            relatime: false,
+            nodiratime: false,
             fuseblk: Fuseblk::Never,
             contexts: Vec::new(),
             file_locks: false,
@@ -223,6 +229,8 @@ fn mount_flags(options: &Options) -> MountFlags {
         (options.nodev, MountFlags::NODEV),
         (options.nosuid, MountFlags::NOSUID),
         (options.noexec, MountFlags::NOEXEC),
+        (!options.relatime, MountFlags::NOATIME),
+        (options.nodiratime, MountFlags::NODIRATIME),
     ];
     flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect()
 }
@@ -236,6 +244,7 @@ fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
     for (on, option) in [
         (options.read_only, ",ro"),
         (options.noexec, ",noexec"),
+        (!options.relatime, ",noatime"),
         (options.allow_other, ",allow_other"),
     ] {
         list.push_str(if on { option } else { "" });

@@ -2,6 +2,7 @@
 //!
 //! See the [module above](super) for what goes where, and the order of locks.
 
+use super::atime::AtimeQueue;
 use super::beliefs::{Beliefs, Subject};
 use super::core::{Core, CoreHandle};
 use super::crew::Crew;
@@ -23,6 +24,7 @@ use outrider_core::client::op::{
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_hal::Instant;
 use paging::Paging;
@@ -126,6 +128,7 @@ pub struct FrontEnd<H: CoreHandle> {
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
     interrupts: Interrupts,
+    atimes: AtimeQueue,
     failed_writes: FailedWrites,
     beliefs: Beliefs,
     pages: Mutex<Pages>,
@@ -163,6 +166,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             pending: Mutex::default(),
             starved: Mutex::default(),
             interrupts: Interrupts::default(),
+            atimes: AtimeQueue::default(),
             failed_writes: FailedWrites::default(),
             beliefs: Beliefs::default(),
             pages: Mutex::default(),
@@ -191,6 +195,11 @@ impl<H: CoreHandle> FrontEnd<H> {
                 }
             })?;
         }
+        front_end.spawn("atime".to_owned(), |this| {
+            while let Some((id, update)) = this.atimes.next() {
+                this.begin(id, update, None);
+            }
+        })?;
         front_end.spawn("interrupts".to_owned(), |this| {
             while let Some(ended) = this.interrupts.next() {
                 ended.into_iter().chain(this.killed_readers()).for_each(|id| this.give_up(id));
@@ -223,6 +232,7 @@ impl<H: CoreHandle> FrontEnd<H> {
     pub fn close(&self) {
         self.movers.close();
         self.interrupts.close();
+        self.atimes.close();
         self.beliefs.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
             // A thread that panicked has been reported by the panic itself.
@@ -408,6 +418,10 @@ impl<H: CoreHandle> FrontEnd<H> {
         valid: Valid,
     ) {
         let pending = locked(&self.pending).remove(&id);
+        if self.atimes.finish(id) {
+            // Its outcome has no recipient: as on other file systems, no read fails for it.
+            return;
+        }
         if pending.as_ref().is_some_and(|pending| pending.signal == Signal::Came) {
             self.interrupts.remove(id);
         }
@@ -615,6 +629,14 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
         let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
         if signal.is_some_and(|signal| signal != Signal::None) {
             self.enter(|core, now| core.resume(now, id, Resume::Interrupted));
+        }
+    }
+
+    fn handle_access(&self, ino: Ino, now: Time) {
+        if !self.is_failing()
+            && let Some((id, update)) = self.atimes.add(ino, now)
+        {
+            self.begin(id, update, None);
         }
     }
 

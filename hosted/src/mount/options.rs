@@ -41,6 +41,10 @@ pub struct MountOptions {
     pub nosuid: bool,
     /// Nothing can be executed.
     pub noexec: bool,
+    /// Reads update access times, by Linux's `relatime` rule.
+    pub relatime: bool,
+    /// Directories are exempt from that.
+    pub nodiratime: bool,
     /// Whether to mount as `fuseblk`. By default a writable mount does where it can.
     pub fuseblk: Option<bool>,
     /// How long sync(2), syncfs(2) and umount(2) wait for the mount.
@@ -85,6 +89,8 @@ impl Default for MountOptions {
             nodev: true,
             nosuid: false,
             noexec: false,
+            relatime: false,
+            nodiratime: false,
             fuseblk: None,
             sync_timeout: Duration::from_secs(30),
             contexts: Vec::new(),
@@ -165,13 +171,6 @@ const SILENT: &[&str] = &[
     "async",
     "user_xattr",
     "seclabel",
-    // Reading isn't recorded, whatever is asked for.
-    "atime",
-    "noatime",
-    "diratime",
-    "nodiratime",
-    "relatime",
-    "norelatime",
     "nostrictatime",
     "nolazytime",
     "iversion",
@@ -253,6 +252,10 @@ impl MountOptions {
                 self.contexts.push(format!("{name}=\"{label}\""));
             }
             ("acl", None) => self.acl = true,
+            ("atime" | "relatime", None) => self.relatime = true,
+            ("noatime" | "norelatime", None) => self.relatime = false,
+            ("diratime", None) => self.nodiratime = false,
+            ("nodiratime", None) => self.nodiratime = true,
             ("clusterlocks", None) => self.cluster_locks = true,
             ("locallocks", None) => self.cluster_locks = false,
             ("journal", None) => self.journal = true,

@@ -169,7 +169,7 @@ const fn index(op: &Op) -> usize {
         Op::Lookup { .. } => 0,
         Op::Forget { .. } => 1,
         Op::Getattr { .. } => 2,
-        Op::Setattr { .. } => 3,
+        Op::Setattr { .. } | Op::UpdateAtime { .. } => 3,
         Op::Access { .. } => 4,
         Op::Readlink { .. } => 5,
         Op::Symlink { .. } => 6,

@@ -217,7 +217,8 @@ fn only_looks(op: &Op) -> bool {
         | Op::Listxattr { .. }
         | Op::Query(_)
         | Op::Statfs => true,
-        Op::Setattr { .. }
+        Op::UpdateAtime { .. }
+        | Op::Setattr { .. }
         | Op::Symlink { .. }
         | Op::Mknod { .. }
         | Op::Mkdir { .. }
@@ -533,6 +534,7 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Getattr { ino }
         | Op::Setattr { ino, .. }
         | Op::Access { ino, .. }
+        | Op::UpdateAtime { ino }
         | Op::Readlink { ino }
         | Op::Open { ino, .. }
         | Op::Release { ino, .. }
@@ -572,6 +574,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Find { .. }
         | Op::Getattr { .. }
         | Op::Access { .. }
+        | Op::UpdateAtime { .. }
         | Op::Readlink { .. }
         | Op::Symlink { .. }
         | Op::Mknod { .. }

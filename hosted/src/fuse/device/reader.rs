@@ -12,6 +12,7 @@ use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
 use outrider_core::client::op::{Lent, Op, Request, RequestId};
 use outrider_core::file_locks::Family;
+use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, readv};
@@ -82,6 +83,9 @@ impl<F: Filesystem> Reader<F> {
             message.extend_from_slice(&self.landing[..landed]);
             decode::decode(&header, message, 0)
         };
+        if self.device.relatime.as_ref().is_some_and(|atime| atime.is_access(&header, body)) {
+            self.filesystem.handle_access(Ino(header.nodeid), wall_clock());
+        }
         self.on_message(&header, decoded);
     }
 
@@ -145,10 +149,14 @@ impl<F: Filesystem> Reader<F> {
     }
 
     fn hand_over(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
-        let now = clock_gettime(ClockId::Realtime);
-        let now = Time { sec: now.tv_sec, nsec: now.tv_nsec as u32 };
+        let now = wall_clock();
         let caller = identify(header, &op);
         let request = Request { caller, now, op, lent };
         self.filesystem.handle_request(RequestId(header.unique), request);
     }
+}
+
+fn wall_clock() -> Time {
+    let now = clock_gettime(ClockId::Realtime);
+    Time { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }

@@ -1,0 +1,122 @@
+//! The queue of access time updates, which run beside the reads that cause them.
+//!
+//! # Invariants
+//!
+//! * Adding an update never waits. At most [`RUNNING_MAX`] occupy the core's request slots.
+//! * An update's request id is odd. The kernel's are even.
+
+use outrider_core::client::op::{Caller, Op, Request, RequestId};
+use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
+use std::collections::BTreeMap;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+const RUNNING_MAX: usize = 4;
+/// Further updates are dropped.
+const QUEUED_MAX: usize = 1 << 16;
+
+/// An update that is to be submitted to the core.
+pub(super) type Update<B> = (RequestId, Request<B>);
+
+#[derive(Debug, Default)]
+struct State {
+    running: BTreeMap<RequestId, Ino>,
+    /// The latest access of each inode.
+    queued: BTreeMap<Ino, Time>,
+    started: u64,
+    is_closed: bool,
+}
+
+impl State {
+    fn can_start(&self, ino: Ino) -> bool {
+        self.running.len() < RUNNING_MAX && self.running.values().all(|other| *other != ino)
+    }
+
+    fn start<B>(&mut self, ino: Ino, now: Time) -> Update<B> {
+        let id = RequestId(self.started << 1 | 1);
+        self.started += 1;
+        self.queued.remove(&ino);
+        self.running.insert(id, ino);
+        let caller = Caller::checked(0, 0, 0);
+        (id, Request { caller, now, op: Op::UpdateAtime { ino }, lent: None })
+    }
+
+    fn next_queued(&self) -> Option<(Ino, Time)> {
+        let mut first = self.queued.iter().take(RUNNING_MAX);
+        first.find(|(ino, _)| self.can_start(**ino)).map(|(ino, time)| (*ino, *time))
+    }
+}
+
+/// Updates that are running or queued.
+#[derive(Debug, Default)]
+pub(super) struct AtimeQueue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl AtimeQueue {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The program aborts on a panic.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records an access. Returns the update if the caller is to submit it now.
+    pub(super) fn add<B>(&self, ino: Ino, now: Time) -> Option<Update<B>> {
+        let mut state = self.state();
+        if state.can_start(ino) {
+            return Some(state.start(ino, now));
+        }
+        if state.queued.len() < QUEUED_MAX {
+            state.queued.insert(ino, now);
+        }
+        None
+    }
+
+    /// Records the end of a request. Returns whether it was an update, which gets no reply.
+    pub(super) fn finish(&self, id: RequestId) -> bool {
+        if id.0 & 1 == 0 {
+            return false;
+        }
+        let mut state = self.state();
+        let was_update = state.running.remove(&id).is_some();
+        if !state.queued.is_empty() {
+            self.changed.notify_one();
+        }
+        was_update
+    }
+
+    /// Waits until a queued update can start. `None` once the queue is closed.
+    pub(super) fn next<B>(&self) -> Option<Update<B>> {
+        let is_idle = |state: &mut State| !state.is_closed && state.next_queued().is_none();
+        let woken = self.changed.wait_while(self.state(), is_idle);
+        let mut state = woken.unwrap_or_else(PoisonError::into_inner);
+        let (ino, now) = state.next_queued().filter(|_| !state.is_closed)?;
+        Some(state.start(ino, now))
+    }
+
+    /// Ends [`next`](Self::next). Queued updates are dropped.
+    pub(super) fn close(&self) {
+        self.state().is_closed = true;
+        self.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AtimeQueue, Ino, Op, QUEUED_MAX, RUNNING_MAX, RequestId, Time};
+
+    #[test]
+    fn updates_are_bounded_and_merged_per_inode() {
+        let queue = AtimeQueue::default();
+        let add = |ino, sec| queue.add::<()>(Ino(ino), Time { sec, nsec: 0 });
+        let (first, _) = add(0, 1).unwrap();
+        assert!(add(0, 2).is_none() && add(0, 3).is_none());
+        let started = (1..2 * QUEUED_MAX as u64).filter_map(|ino| add(ino, 1)).count();
+        assert_eq!((started + 1, queue.state().queued.len()), (RUNNING_MAX, QUEUED_MAX));
+        assert!(!queue.finish(RequestId(2)) && queue.finish(first));
+        let (_, next) = queue.next::<()>().unwrap();
+        assert_eq!((next.op, next.now.sec), (Op::UpdateAtime { ino: Ino(0) }, 3));
+        queue.close();
+        assert!(queue.next::<()>().is_none());
+    }
+}
