@@ -322,6 +322,7 @@ impl State {
         if self.is_used(ino) {
             return;
         }
+        self.beliefs.evict(ino);
         if let Some(inode) = self.inodes.remove(&ino)
             && inode.lookups > 0
         {

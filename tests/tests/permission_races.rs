@@ -137,6 +137,8 @@ fn create_of_a_taken_name_is_retried_then_checked() {
     assert_eq!(hosts.retried(&create(tmp, "secret")), Ok(()), "by a supplementary group");
     assert_eq!(hosts.there(Op::Getattr { ino: secret }).size, 0);
     hosts.world.with(HERE, |at: &mut Platform, _| at.protected_regular = 1).unwrap();
+    assert_eq!(hosts.retried(&create(tmp, "secret")), Ok(()), "the directory's owner owns it");
+    hosts.set(secret, SetAttr { uid: Some(77), ..SetAttr::default() });
     assert_eq!(hosts.retried(&create(tmp, "secret")), Err(AccessDenied));
 }
 
@@ -199,10 +201,11 @@ fn directory_moves_only_with_write_access_to_it() {
     let exchange = rename((to, "file"), (from, "dir"), RenameMode::Exchange);
     for op in [&op, &exchange] {
         hosts.pid += 1;
-        assert_eq!(hosts.here(op), Err(Stale));
         // The second attempt races too.
-        hosts.set(moved, SetAttr { permissions: Some(0o755), ..SetAttr::default() });
-        assert_eq!(hosts.here(op), Err(AccessDenied));
+        for error in [Stale, AccessDenied] {
+            hosts.set(moved, SetAttr { permissions: Some(0o755), ..SetAttr::default() });
+            assert_eq!(hosts.here(op), Err(error), "{op:?}");
+        }
     }
     hosts.set_acl(moved, &[GROUP], 7);
     assert_eq!(hosts.here(&op), Ok(()));

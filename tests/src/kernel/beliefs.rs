@@ -92,6 +92,11 @@ impl Beliefs {
         (*until > self.now).then_some(*attr)
     }
 
+    /// Drops the negative dentries of a directory that leaves the inode cache.
+    pub(super) fn evict(&mut self, dir: Ino) {
+        self.names.retain(|(parent, _), _| *parent != dir);
+    }
+
     pub(super) fn is_forgetting(&self) -> bool {
         !self.forgetting.is_empty()
     }

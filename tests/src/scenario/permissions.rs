@@ -31,7 +31,7 @@ pub const SCENARIO: Scenario = Scenario {
     goals: &[],
     fault_goal: None,
     world,
-    faulty: Duration::from_secs(20),
+    faulty: Duration::from_secs(10),
     settles_within: MINUTE.saturating_mul(6),
 };
 
