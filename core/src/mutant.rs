@@ -187,6 +187,32 @@ mutants! {
     AheadOutlivesZeroing,
     /// A block is written while a read of it is at the device.
     WriteIntoRead,
+    /// A lock is released without waiting for the recall of cached ACLs.
+    AclOutlivesLock,
+    /// The mount does not record that the kernel has requested an ACL.
+    AclNotRecorded,
+    /// Caches are invalidated without waiting for threads to apply their replies.
+    BarrierSkipped,
+    /// A write-back counts as proof that its thread has applied its last reply.
+    WriteBackPassesBarrier,
+    /// The kernel is made to discard the first attributes that it gets under a grant.
+    OnlyReplyDiscarded,
+    /// A reply that was made before a recall and is written after it keeps its TTLs.
+    LateReplyKeepsTtl,
+    /// A recall expires no entries.
+    EntriesNotExpired,
+    /// A recall invalidates no attributes.
+    AttributesNotInvalidated,
+    /// The mount does not record where a rename moves a cached entry.
+    RenameTargetNotRecorded,
+    /// The mount does not record that the kernel has read pages of a file.
+    PagesNotRecorded,
+    /// Pages that may be dirty stay when the lock is downgraded to reading.
+    DirtyPagesKept,
+    /// A local write leaves the cached pages that it bypasses.
+    WriteKeepsPages,
+    /// A page invalidation waits for a read that waits for the invalidation.
+    InvalidationAwaitsBlockedRead,
     /// A kernel goes by a name that it has moved, after the lock of where it is now was given back.
     MovedNameKept,
     /// Who changes names in a directory waits for a lock while names there are to be forgotten.
@@ -301,7 +327,9 @@ mod switch {
         ACTIVE.set(mutant);
     }
 
-    pub(crate) fn is_active(mutant: Mutant) -> bool {
+    /// Whether this thread's nodes make this mistake.
+    #[must_use]
+    pub fn is_active(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
     }
 }
@@ -309,10 +337,11 @@ mod switch {
 #[cfg(any(test, outrider_mutants))]
 pub use switch::activate;
 #[cfg(any(test, outrider_mutants))]
-pub(crate) use switch::is_active;
+pub use switch::is_active;
 
 /// Whether this mistake is to be made: no.
 #[cfg(not(any(test, outrider_mutants)))]
-pub(crate) const fn is_active(_: Mutant) -> bool {
+#[must_use]
+pub const fn is_active(_: Mutant) -> bool {
     false
 }

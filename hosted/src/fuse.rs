@@ -89,7 +89,6 @@ mod credentials;
 mod decode;
 mod device;
 mod encode;
-mod hearing;
 mod intake;
 mod mounting;
 mod notify;
@@ -102,7 +101,6 @@ pub use caller::{has_fatal_signal, is_dying, is_truncating};
 pub use credentials::verdict;
 pub use decode::Caching;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler};
-pub use hearing::{have_heard, have_run};
 pub use mounting::{Fuseblk, Options, clear_away, mount_point};
 pub use notify::{Notified, Notifier};
 

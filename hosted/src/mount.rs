@@ -27,7 +27,6 @@
 //!
 //! The queue's, then the core's. All others (what is pending, free memory, jobs of the movers) are
 //! held for a push or a pop, with no other taken meanwhile.
-//! In `beliefs` that of the notes comes before that of the recalls.
 //!
 //! # What a mount tells of itself
 //!
@@ -45,9 +44,9 @@
 
 mod ahead;
 mod atime;
-mod beliefs;
+mod blocking_pool;
+pub mod coherence;
 mod core;
-mod crew;
 mod data;
 mod failed_writes;
 mod front_end;
@@ -57,7 +56,6 @@ mod limit_log;
 mod memory;
 mod movers;
 mod options;
-mod pages;
 mod queries;
 mod report;
 mod streams;

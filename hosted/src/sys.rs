@@ -1,4 +1,5 @@
 //! Readers for Linux interfaces that describe other processes.
 
+pub mod calls;
 pub mod procfs;
 pub mod unix_diag;

@@ -194,6 +194,19 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
             (None, Told::Story(stories::MAPPED_AND_WRITTEN))
         }
+        Mutant::AclOutlivesLock
+        | Mutant::AclNotRecorded
+        | Mutant::BarrierSkipped
+        | Mutant::WriteBackPassesBarrier
+        | Mutant::OnlyReplyDiscarded
+        | Mutant::LateReplyKeepsTtl
+        | Mutant::EntriesNotExpired
+        | Mutant::AttributesNotInvalidated
+        | Mutant::RenameTargetNotRecorded
+        | Mutant::PagesNotRecorded
+        | Mutant::DirtyPagesKept
+        | Mutant::WriteKeepsPages
+        | Mutant::InvalidationAwaitsBlockedRead => (None, Told::Story(stories::KERNEL_CACHES)),
         Mutant::GraceEndsUnheard => (None, Told::Story(stories::TOLD_AND_PAGING)),
         Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
             (None, Told::Story(stories::KEPT_AND_CHANGED))

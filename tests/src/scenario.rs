@@ -7,6 +7,7 @@
 //!   enough seeds each must have happened.
 
 mod caller;
+pub mod coherence;
 pub mod copies;
 pub mod counter;
 pub mod crowd;
@@ -58,6 +59,7 @@ pub const ALL: &[Scenario] = &[
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,
+    coherence::SCENARIO,
     full::SCENARIO,
 ];
 

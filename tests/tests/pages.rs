@@ -83,7 +83,7 @@ fn a_mount_ends_that_is_killed_while_its_kernel_drops_pages() {
     until("a thread waits in a notification", || {
         let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat")).ok();
         let mut all = fs::read_dir(&threads).unwrap().flatten().filter_map(stat);
-        all.find(|stat| stat.contains("(dropper) D"))
+        all.find(|stat| stat.contains("(inval) D"))
     });
     mounts.iter().for_each(|mount| mount.process.signal(Signal::KILL));
     mounts.iter_mut().for_each(|mount| assert!(!mount.process.end().success()));

@@ -648,7 +648,7 @@ impl<'m> LockClient<'m> {
             Some(Revoke { phase: Phase::Emptying { .. }, to, .. })
                 if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
             {
-                Some(lock.believed_until(to))
+                (!lock.has_acls_beyond(to)).then(|| lock.believed_until(to))
             }
             Some(_) | None => lock.retry_at,
         }
@@ -765,7 +765,7 @@ impl<'m> LockClient<'m> {
             Phase::Emptying { .. } if lock.pages.are_beyond(to) => Some(Phase::Unmapping),
             Phase::Emptying { .. } if used => None,
             Phase::Emptying { .. } if !lock.is_dirty(self.durable) => {
-                let over = now >= lock.believed_until(to);
+                let over = now >= lock.believed_until(to) && !lock.has_acls_beyond(to);
                 over.then_some(Phase::Dropping)
             }
             Phase::Emptying { told } => (!told).then_some(Phase::Emptying { told: true }),

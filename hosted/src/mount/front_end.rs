@@ -3,15 +3,14 @@
 //! See the [module above](super) for what goes where, and the order of locks.
 
 use super::atime::AtimeQueue;
-use super::beliefs::{Beliefs, Subject};
+use super::blocking_pool::BlockingPool;
+use super::coherence::{Action, Coherence, Linux, Outcome, Tracked};
 use super::core::{Core, CoreHandle};
-use super::crew::Crew;
 use super::data::{DataDevice, block_start};
 use super::failed_writes::{FailedWrites, written_through};
 use super::interrupts::Interrupts;
 use super::memory::{Memory, PIECE_BYTES_MIN, Piece};
 use super::movers::{Leave, Movers};
-use super::pages::Pages;
 use super::queries;
 use super::report::{Counted, Tally};
 use crate::fuse::{Buffer, Filesystem, Replies, is_dying, verdict};
@@ -27,7 +26,6 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::beliefs::Recall;
 use outrider_hal::Instant;
-use paging::Paging;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,16 +33,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 mod admission;
-mod paging;
+mod invalidation;
 mod telling;
 mod transfers;
 
 /// Threads that move data. More transfers than that wait for one to end.
 const MOVERS: usize = 8;
-
-/// Threads that have the kernel forget what it was told. More recalls than that wait for one to
-/// end, or for their time; but one of them is for those that wait for nothing.
-const FORGETTERS: usize = 5;
 
 /// What is kept of a request until it is answered.
 #[derive(Debug)]
@@ -53,11 +47,9 @@ struct Pending {
     pid: u32,
     /// What its answer depends on.
     what: What,
-    /// Which names the answer tells of.
-    subject: Subject,
-    /// Where it changes names.
-    dirs: [Option<Ino>; 2],
-    paging: Paging,
+    tracked: Tracked,
+    /// It is a read that bypasses the page cache.
+    is_direct_read: bool,
     signal: Signal,
     /// As what it is counted, if it is.
     counted: Option<Counted>,
@@ -66,8 +58,8 @@ struct Pending {
 impl Pending {
     /// Of a request that has nothing to do with what the kernel keeps.
     fn new(pid: u32, what: What, counted: Option<Counted>) -> Pending {
-        let (subject, paging) = (Subject::None, Paging::None);
-        Pending { pid, what, subject, dirs: [None; 2], paging, signal: Signal::None, counted }
+        let tracked = Tracked::default();
+        Pending { pid, what, tracked, is_direct_read: false, signal: Signal::None, counted }
     }
 }
 
@@ -130,9 +122,10 @@ pub struct FrontEnd<H: CoreHandle> {
     interrupts: Interrupts,
     atimes: AtimeQueue,
     failed_writes: FailedWrites,
-    beliefs: Beliefs,
-    pages: Mutex<Pages>,
-    droppers: Crew,
+    coherence: Coherence,
+    kernel: OnceLock<Linux>,
+    /// Threads for invalidations.
+    pool: Arc<BlockingPool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Requests end with an error instead of waiting.
     failing: AtomicBool,
@@ -155,7 +148,7 @@ impl<H: CoreHandle> FrontEnd<H> {
     ///
     /// If there are no threads to be had.
     pub fn new(core: H, device: DataDevice) -> io::Result<Arc<FrontEnd<H>>> {
-        let (droppers, memory) = (Crew::new("dropper")?, Memory::new()?);
+        let (pool, memory) = (Arc::new(BlockingPool::new("inval")?), Memory::new()?);
         let front_end = Arc::new_cyclic(|this| FrontEnd {
             this: Weak::clone(this),
             core,
@@ -168,9 +161,9 @@ impl<H: CoreHandle> FrontEnd<H> {
             interrupts: Interrupts::default(),
             atimes: AtimeQueue::default(),
             failed_writes: FailedWrites::default(),
-            beliefs: Beliefs::default(),
-            pages: Mutex::default(),
-            droppers,
+            coherence: Coherence::default(),
+            kernel: OnceLock::new(),
+            pool,
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
@@ -188,13 +181,6 @@ impl<H: CoreHandle> FrontEnd<H> {
             this.movers
                 .run_ring(|id, data, end| this.deliver(&mut this.moved(id, Some(data), end)));
         })?;
-        for index in 0..FORGETTERS {
-            front_end.spawn(format!("forgetter-{index}"), move |this| {
-                while let Some(recall) = this.beliefs.next(index > 0) {
-                    this.forget(&recall);
-                }
-            })?;
-        }
         front_end.spawn("atime".to_owned(), |this| {
             while let Some((id, update)) = this.atimes.next() {
                 this.begin(id, update, None);
@@ -223,8 +209,8 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     /// Says where answers go.
     pub fn attach(&self, replies: Replies) {
-        self.beliefs.attach(replies.notifier());
-        // Who attaches a second time changes nothing.
+        // A second call changes nothing.
+        let _ = self.kernel.set(Linux::new(replies.clone(), Arc::clone(&self.pool)));
         let _ = self.replies.set(replies);
     }
 
@@ -233,7 +219,6 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.movers.close();
         self.interrupts.close();
         self.atimes.close();
-        self.beliefs.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
             // A thread that panicked has been reported by the panic itself.
             let _ = thread.join();
@@ -265,16 +250,8 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Says whether data may be moved, and anything kept: as long as the lease of the core lasts.
     pub fn allow_transfers(&self, leave: Leave) {
         if self.movers.allow(leave) && !leave.holds() {
-            self.lose_lease(leave);
-        }
-    }
-
-    /// Has the kernel forget what it can.
-    fn lose_lease(&self, leave: Leave) {
-        let next = locked(&self.pages).lose_lease(leave == Leave::Ended);
-        self.go_on(next);
-        if let Some(this) = self.this.upgrade() {
-            self.droppers.run(move || this.beliefs.lose_lease());
+            let actions = self.coherence.lose_lease(leave == Leave::Ended);
+            actions.into_iter().for_each(|action| self.defer(action));
         }
     }
 
@@ -322,68 +299,35 @@ impl<H: CoreHandle> FrontEnd<H> {
         self.deliver(&mut answers);
     }
 
-    /// Takes what the core wants the kernel to forget. Doesn't wait.
+    /// Starts the invalidations that the core asks for. Does not block.
     pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
         for recall in recalls {
-            match recall.pages.map(|kept| locked(&self.pages).recall(recall, kept)) {
-                Some(next) => self.hand_on(next),
-                None => self.beliefs.recall(recall),
-            }
-        }
-    }
-
-    /// Has the kernel forget something, and tells the core.
-    fn forget(&self, recall: &Recall) {
-        let heard = || self.enter(|core, now| core.heard(now, recall));
-        if self.beliefs.forget(recall, heard).is_ok() {
-            self.enter(|core, now| core.forgotten(now, recall));
+            self.coherence.recall(recall).into_iter().for_each(|action| self.defer(action));
         }
     }
 
     /// Has the core execute a request.
     fn begin(&self, id: RequestId, mut request: Request<Buffer>, counted: Option<Counted>) {
-        let what = what(&mut request);
-        self.begin_as(id, request, what, counted);
-    }
-
-    fn begin_as(
-        &self,
-        id: RequestId,
-        request: Request<Buffer>,
-        what: What,
-        counted: Option<Counted>,
-    ) {
-        let (pid, mut subject) = (request.caller.pid, Subject::of(&request.op));
-        if let Op::Release { ino, handle } = request.op {
-            let access = locked(&self.pages).close(ino, handle);
-            if access.is_some_and(|access| access.writes()) {
-                subject = Subject::Close(ino);
+        let pending = Pending::new(request.caller.pid, what(&mut request), counted);
+        let is_ioctl = matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
+            && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
+        let tracked = self.coherence.begin(id, &request, is_ioctl);
+        let is_direct_read = matches!(request.op, Op::Read { .. });
+        locked(&self.pending).insert(id, Pending { tracked, is_direct_read, ..pending });
+        match self.kernel.get() {
+            Some(kernel) => {
+                let actions = self.coherence.enqueue(kernel, id, request);
+                actions.into_iter().for_each(|action| self.perform(action));
             }
+            None => self.perform(Action::Submit(id, request)),
         }
-        self.beliefs.begin(&subject);
-        let paging = Paging::of(&request.op);
-        let dirs = request.op.changed_dirs();
-        locked(&self.pending)
-            .insert(id, Pending { subject, dirs, paging, ..Pending::new(pid, what, counted) });
-        if let Paging::WritesBack(ino) = paging
-            && self.replies.get().is_some_and(Replies::writes_copies)
-            && locked(&self.pages).is_late(&request.op)
-        {
-            self.watch_late_copy(id, ino);
-        }
-        if let Paging::InLine(ino) = paging {
-            let next = locked(&self.pages).enter(ino, id, request);
-            return self.go_on(next);
-        }
-        let mut answers = self.feed(Some(Waiting { id, request }));
-        self.deliver(&mut answers);
     }
 
     /// Reads whose threads are being killed. Of those with O_DIRECT the kernel may not say so.
     fn killed_readers(&self) -> Vec<RequestId> {
         let mut readers = BTreeMap::<u32, Vec<RequestId>>::new();
         for (id, pending) in locked(&self.pending).iter() {
-            if let Paging::ReadsPast(_) = pending.paging {
+            if pending.is_direct_read {
                 readers.entry(pending.pid).or_default().push(*id);
             }
         }
@@ -432,15 +376,23 @@ impl<H: CoreHandle> FrontEnd<H> {
     }
 
     /// Writes an answer that waits for nothing more.
-    fn answer(&self, Ended { id, pending, result, lent, valid }: Ended) {
+    fn answer(&self, Ended { id, mut pending, result, lent, valid }: Ended) {
         if let Some(counted) = &pending.counted {
             self.tally.note_answer(counted);
         }
-        if let Some(replies) = self.replies.get() {
-            let next = self.note_paging(replies, id, pending.paging, &result, valid.seen);
-            self.reply(replies, id, result, lent.as_ref(), pending, valid);
-            // Each would end below this call, and let the next go.
-            next.into_iter().for_each(|next| self.hand_on(next));
+        if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
+            let result = result.map_err(|error| self.told(error, &pending));
+            let tracked = std::mem::take(&mut pending.tracked);
+            let bytes = lent.as_ref().map_or(&[][..], |lent| &lent.buf[..lent.len]);
+            let outcome = Outcome { result: &result, listing: bytes, valid };
+            let (policy, request) = (kernel.page_policy(), (id, &tracked));
+            let actions =
+                self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
+                    caching.into_iter().for_each(|caching| replies.open_with(id, caching));
+                    self.reply(replies, id, result.clone(), bytes, pending.what, valid);
+                });
+            // Performed here, each request of a file's queue would nest the next one's call.
+            actions.into_iter().for_each(|action| self.defer(action));
         }
         if let Some(lent) = lent {
             self.give(lent.buf);
@@ -452,18 +404,12 @@ impl<H: CoreHandle> FrontEnd<H> {
         replies: &Replies,
         id: RequestId,
         result: Result<Reply, OpError>,
-        lent: Option<&Lent<Piece>>,
-        pending: Pending,
-        valid: Valid,
+        bytes: &[u8],
+        what: What,
+        valid: &Valid,
     ) {
-        let bytes = lent.map_or(&[][..], |lent| &lent.buf[..lent.len]);
-        let result = result.map_err(|error| self.told(error, &pending));
-        if result == Err(OpError::Stale) {
-            // So the call that is repeated asks for something before it locks them again.
-            pending.dirs.iter().flatten().for_each(|dir| self.beliefs.drop_attributes(*dir));
-        }
         // What the connection doesn't take any more, the kernel has forgotten with all the rest.
-        let _ = match (pending.what, result) {
+        let _ = match (what, result) {
             (What::Read { at, room, .. }, Ok(Reply::Count(count))) => {
                 let skip = (at - block_start(at)) as usize;
                 let data = room.as_deref().and_then(|room| room.get(skip..skip + count as usize));
@@ -478,12 +424,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             (What::Sized(max), Ok(Reply::Bytes)) if bytes.len() > max => {
                 replies.reply(id, Err(OpError::Range), &[])
             }
-            (_, result) => {
-                let (pid, subject) = (pending.pid, &pending.subject);
-                self.beliefs.tell(pid, subject, &result, bytes, valid, |valid| {
-                    replies.reply_for(id, result, bytes, valid)
-                })
-            }
+            (_, result) => replies.reply_for(id, result, bytes, valid),
         };
     }
 

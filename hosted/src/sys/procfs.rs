@@ -115,6 +115,15 @@ impl Process {
         Ok(fs::metadata(self.0.join("ns").join(kind))?.ino())
     }
 
+    /// The target of a descriptor's link: a path, or a name such as `pipe:[123]`.
+    ///
+    /// # Errors
+    ///
+    /// If the descriptor is closed, or this user may not trace the process.
+    pub fn descriptor_target(&self, fd: u64) -> io::Result<PathBuf> {
+        fs::read_link(self.0.join(format!("fd/{fd}")))
+    }
+
     /// Its descriptors that are open for reading or writing, as paths of their links. `O_PATH`
     /// descriptors are left out: any user can have one of any file.
     pub fn open_files(&self) -> impl Iterator<Item = PathBuf> + use<> {
@@ -159,6 +168,18 @@ impl Status {
         let mask = |name| self.mask(name).unwrap_or(0);
         let survived = mask("SigBlk") | mask("SigIgn") | mask("SigCgt") | NOT_FATAL;
         (mask("SigPnd") | mask("ShdPnd")) & !survived != 0
+    }
+
+    /// Whether it has exited and is not reaped yet.
+    #[must_use]
+    pub fn is_zombie(&self) -> bool {
+        field(&self.0, "State").is_some_and(|state| state.starts_with('Z'))
+    }
+
+    /// Whether its process is writing a core dump.
+    #[must_use]
+    pub fn is_dumping_core(&self) -> bool {
+        field(&self.0, "CoreDumping") == Some("1")
     }
 
     /// How many levels the thread's pid namespace lies below that of `/proc`.

@@ -59,6 +59,7 @@ pub const ALL: &[Story] = &[
     BELIEVER_LEAVES,
     MAPPED_AND_WRITTEN,
     TOLD_AND_PAGING,
+    KERNEL_CACHES,
     STORED_AND_READ,
     KEPT_AND_CHANGED,
     READ_AND_PASSED,
@@ -359,6 +360,10 @@ pub const BELIEVER_CUT_OFF: Story =
 /// A mount leaves, and can't have its kernel forget what that was told.
 pub const BELIEVER_LEAVES: Story =
     Story { name: "a mount leaves whose kernel remembers", tell: beliefs::believer_leaves };
+
+/// The mount's coherence module runs against model kernels, for a few seeds.
+pub const KERNEL_CACHES: Story =
+    Story { name: "hosts share what their kernels cache", tell: super::coherence::first_seeds };
 
 /// A recall waits for a thread that waits for a page.
 pub const TOLD_AND_PAGING: Story =

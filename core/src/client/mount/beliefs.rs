@@ -22,6 +22,7 @@
 
 use super::slots::{Body, Park, Stage};
 use super::{Mount, context};
+use crate::client::acl::AclKind;
 use crate::client::fs::Context;
 use crate::client::op::{EntryReader, Op, OpError, Reply, Valid, WriteAt};
 use crate::format::Ino;
@@ -220,6 +221,20 @@ impl Mount<'_> {
         };
         let attributes = if body.has_awaited_lock { Duration::ZERO } else { attributes };
         let names = if names > BRIEF { names } else { Duration::ZERO };
-        Valid { names, attributes, recalled, seen: body.task.seen() }
+        if let Op::Getxattr { ino, name } = &body.request.op
+            && body.request.caller.checked
+            && AclKind::of(name.name()).is_some()
+        {
+            self.locks.cache_acl(now, &LockName::inode(*ino));
+        }
+        let epochs = match result {
+            Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
+                self.locks.epochs(&LockName::inode(attr.ino))
+            }
+            _ => None,
+        };
+        let grant = epochs.map(|epochs| epochs.since).unwrap_or_default();
+        let is_prompt = epochs.is_some() && !body.has_awaited_lock;
+        Valid { names, attributes, recalled, grant, is_prompt, seen: body.task.seen() }
     }
 }

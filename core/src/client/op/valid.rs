@@ -3,6 +3,7 @@
 use super::Attr;
 use crate::format::item::{FileKind, Inode};
 use crate::lock::client::beliefs::BRIEF;
+use crate::lock::client::epochs::Epoch;
 use core::time::Duration;
 
 /// Set-user-ID and set-group-ID.
@@ -19,6 +20,10 @@ pub struct Valid {
     /// [`Recall::number`](crate::lock::client::beliefs::Recall). None if it was made under no
     /// lock.
     pub recalled: Option<u64>,
+    /// Identifies the grant of the lock under which the attributes of a single inode were read.
+    pub grant: Epoch,
+    /// The operation did not wait for a lock.
+    pub is_prompt: bool,
     /// The file that it has opened or read.
     pub seen: Option<Seen>,
 }

@@ -1,5 +1,5 @@
-//! What somebody outside goes by without asking again: names and attributes that a kernel was told
-//! under a lock, for some time.
+//! Entries, attributes and ACLs that the kernel caches under a lock, and their recall before the
+//! lock is released.
 //!
 //! ```text
 //!              believe                a revoke that leaves no reading
@@ -12,30 +12,25 @@
 //!
 //! # Invariants
 //!
-//! * What is believed is covered by the lock under which it was read, or its time is over. So a
-//!   lock that covers no reading afterwards is given back when all is forgotten, or when the time
-//!   of the last belief has passed, whichever comes first: a recall that hangs delays the lock, and
-//!   never for ever.
-//! * The time [counts for more](believed_for) than was allowed: it begins for the believer when he
-//!   hears the answer, and he may be slow. Once it is known that he has
-//!   [`heard`](LockClient::heard), half as much is added.
-//! * Under a lock that is being revoked, or new, or that somebody here waits to write under, only
-//!   attributes may be believed, and [`BRIEF`]ly: hosts that change things in one directory by
-//!   turns have no names to recall, for which they would wait.
-//! * What is brief has a recall of its own, when the last user has left: it waits for nobody, and
-//!   no answer comes after it.
-//! * Having names forgotten may wait for operations that wait for another lock, whose holder waits
-//!   in the same way. So the more often names were recalled under a lock, the longer it must be
-//!   held before more are told: the longest, if that has hung.
-//! * While something is recalled, operations use the lock as before: the recall may wait for them.
-//!   After grace only those that read do, or a process that moves names all the time would have it
-//!   recalled for ever.
-//! * Grace lasts until the believers have heard. One who waits for a page can't be told from one
-//!   who has a name in his hands, and after grace no page is read.
-//! * Names that somebody gives to what he believes in, he believes in as well: a rename tells of
-//!   that ([`LockClient::believe_moved`]), also during a revoke, and is followed by another recall.
-//!
-//! What this module deliberately doesn't know: what is believed, by whom, and how he forgets it.
+//! * A cached entry or attribute is covered by the lock under which it was read, or has expired. So
+//!   a lock stops covering reads only after the recall has finished or the last TTL has passed: a
+//!   recall that hangs delays the lock, but not for ever.
+//! * A TTL starts when the calling thread applies the reply, so it [counts for more](believed_for).
+//! * A cached ACL has no TTL. The lock waits for its recall, which waits for no request.
+//! * Under a new lock only attributes are cached, and [`BRIEF`]ly. Under a lock that is contended
+//!   nothing is: a thread with such a reply often blocks next on a kernel lock whose holder waits
+//!   for this lock, and could then not prove that it has applied the reply.
+//! * Brief attributes and ACLs have their own recall, after the last user has left, so that no
+//!   reply follows it.
+//! * Expiring an entry can wait for an operation that waits for another lock, whose holder waits in
+//!   the same way. So each recall of entries lengthens the time for which the lock must be held
+//!   before entries are cached again. A recall that hangs sets it to the maximum.
+//! * During a recall, operations use the lock as before, because the recall may wait for them.
+//!   After grace only readers do, or a stream of renames would prolong the recall for ever.
+//! * Grace lasts until the replies [have been applied](LockClient::heard). A thread that waits for
+//!   a page may give no proof of that, and after grace no page is read.
+//! * A renamed entry keeps its TTL ([`LockClient::believe_moved`]). A rename during a revoke is
+//!   followed by another recall.
 
 use super::{Limits, Lock, LockClient, LockName, Mode, Phase, Revoke};
 use crate::list::List;
@@ -85,6 +80,8 @@ pub(super) struct Belief {
     /// Names, whose forgetting may wait for operations, and attributes that hold as long.
     lasting: Told,
     brief: Told,
+    /// The kernel may have cached an ACL, which the recall of `brief` invalidates.
+    has_acls: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -112,7 +109,7 @@ impl Belief {
 
     /// Nothing, under a lock that was granted at this time.
     pub(super) const fn since(since: Instant) -> Belief {
-        Belief { since, lasting: Told::NOTHING, brief: Told::NOTHING }
+        Belief { since, lasting: Told::NOTHING, brief: Told::NOTHING, has_acls: false }
     }
 
     fn forget(&mut self) {
@@ -123,7 +120,11 @@ impl Belief {
 /// Locks under which names had to be recalled lately, and how long each must be held before names
 /// may be believed under it again.
 #[derive(Debug, Default)]
-pub(super) struct Unrest(Deque<Restless, 64>);
+pub(super) struct Unrest {
+    backoffs: Deque<Restless, 64>,
+    /// Locks with any recall lately, and until when they count as contended.
+    recalled: Deque<(LockName, Instant), 64>,
+}
 
 #[derive(Debug)]
 struct Restless {
@@ -134,17 +135,30 @@ struct Restless {
 
 impl Unrest {
     pub(super) fn calm(&self, now: Instant, name: &LockName) -> Duration {
-        let found = self.0.iter().find(|at| at.name == *name && at.until > now);
+        let found = self.backoffs.iter().find(|at| at.name == *name && at.until > now);
         found.map_or(CALM, |at| at.calm)
     }
 
+    fn was_recalled(&self, now: Instant, name: &LockName) -> bool {
+        self.recalled.iter().any(|(at, until)| at == name && *until > now)
+    }
+
+    fn note_recall(&mut self, now: Instant, name: LockName) {
+        self.recalled.retain(|(at, until)| *at != name && *until > now);
+        if self.recalled.is_full() {
+            self.recalled.pop_front();
+        }
+        let until = now.plus(CALM.saturating_mul(QUIET));
+        self.recalled.push_back((name, until)).expect("there is room");
+    }
+
     fn note(&mut self, now: Instant, name: LockName, calm: Duration) {
-        self.0.retain(|at| at.name != name && at.until > now);
-        if self.0.is_full() {
-            self.0.pop_front();
+        self.backoffs.retain(|at| at.name != name && at.until > now);
+        if self.backoffs.is_full() {
+            self.backoffs.pop_front();
         }
         let until = now.plus(calm.saturating_mul(QUIET));
-        self.0.push_back(Restless { name, calm, until }).expect("there is room");
+        self.backoffs.push_back(Restless { name, calm, until }).expect("there is room");
     }
 }
 
@@ -158,6 +172,11 @@ impl Lock {
     /// Until when any of that is, if it isn't forgotten before.
     pub(super) fn believed_until(&self, to: Mode) -> Instant {
         self.belief_beyond(to).brief.until.max(self.recalled_until(to))
+    }
+
+    /// Whether the kernel may have cached an ACL that `to` does not cover.
+    pub(super) fn has_acls_beyond(&self, to: Mode) -> bool {
+        self.belief_beyond(to).has_acls && !is_active(Mutant::AclOutlivesLock)
     }
 
     /// The same of names.
@@ -198,17 +217,42 @@ impl LockClient<'_> {
         self.believed_until = self.believed_until.max(until);
         let goes = lock.revoke.is_some() && !is_active(Mutant::ValidityInRevoke);
         let is_new = now < lock.belief.since.plus(self.unrest.calm(now, name));
-        if valid.is_zero() || goes || is_new || lock.has_waiting_writer() {
-            lock.belief.brief = Told::until(until);
-            if let Some(revoke) = lock.revoke.as_mut().filter(|revoke| !revoke.to.reads()) {
-                // The dropping has begun if this was the last user.
-                revoke.disturbed = true;
-                self.relist(slot);
-            }
-            return BRIEF;
+        let is_contended = goes
+            || lock.has_waiting_writer()
+            || now < lock.belief.since.plus(CALM) && self.unrest.was_recalled(now, name);
+        if valid.is_zero() || is_new || is_contended {
+            // A reply without a TTL still needs the recall's reply barrier.
+            self.recall_at_end(slot, until);
+            return if is_contended { Duration::ZERO } else { BRIEF };
         }
         lock.belief.lasting.until = until;
         if is_active(Mutant::ValidityPastLease) { valid.saturating_mul(100) } else { valid }
+    }
+
+    /// The kernel caches an ACL that was just read under the lock, or that there is none.
+    pub fn cache_acl(&mut self, now: Instant, name: &LockName) {
+        let Limits { valid, believed, .. } = self.limits;
+        let is_held = |slot: &u32| self.locks[*slot as usize].mode.reads();
+        // With neither limit, no kernel carries out recalls.
+        if let Some(slot) = self.table.find(name).filter(is_held)
+            && !(valid.is_zero() && believed.is_zero())
+        {
+            let belief = &mut self.locks[slot as usize].belief;
+            belief.has_acls = true;
+            let until = belief.brief.until.max(now.plus(BRIEF));
+            self.recall_at_end(slot, until);
+        }
+    }
+
+    /// Schedules a recall for when the lock's last user has left.
+    fn recall_at_end(&mut self, slot: u32, until: Instant) {
+        let lock = &mut self.locks[slot as usize];
+        lock.belief.brief = Told::until(until);
+        if let Some(revoke) = lock.revoke.as_mut().filter(|revoke| !revoke.to.reads()) {
+            // The last phase has begun if this was the last user.
+            revoke.disturbed = true;
+            self.relist(slot);
+        }
     }
 
     /// A name has moved from one lock to another, perhaps the same, and what is believed of it with
@@ -243,15 +287,9 @@ impl LockClient<'_> {
         Some(Recall { name, number: self.recalled, names, pages: None })
     }
 
-    /// Whoever was told what is recalled has heard it. So its time has begun; a little is added,
-    /// for his clock may be coarse.
+    /// The calling threads have applied the replies that this recall covers, so grace may end.
     pub fn heard(&mut self, now: Instant, recall: &Recall) {
         let Some(slot) = self.table.find(&recall.name) else { return };
-        let told = &mut self.locks[slot as usize].belief.lasting;
-        if told.recall == recall.number {
-            let valid = self.limits.valid;
-            told.until = told.until.min(now.plus(valid + valid.min(LATE) / 2));
-        }
         if let Some(revoke) = &mut self.locks[slot as usize].revoke {
             revoke.hearing = Instant(0);
             self.advance(now, slot);
@@ -300,6 +338,8 @@ impl LockClient<'_> {
                 self.unrest.note(now, recall.name, calm.min(self.limits.calm_max));
             }
             *told = Told::NOTHING;
+            belief.has_acls &= recall.names;
+            self.unrest.note_recall(now, recall.name);
             self.advance(now, slot);
             self.trim(now);
         }

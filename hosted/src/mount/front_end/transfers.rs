@@ -2,7 +2,7 @@
 //!
 //! What this module deliberately doesn't know: how data are moved.
 
-use super::{Answers, Core, CoreHandle, FrontEnd, Paging, Signal, Starved, What, locked};
+use super::{Answers, Core, CoreHandle, FrontEnd, Signal, Starved, What, locked};
 use crate::fuse::Replies;
 use crate::mount::data::block_start;
 use crate::mount::movers::{Data, Job};
@@ -16,9 +16,8 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Has data moved; what the core says to it, if they are already, or can't be.
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
-        let paging = locked(&self.pending).get(&id).map(|pending| pending.paging);
-        if let Some(Paging::InLine(ino)) = paging {
-            locked(&self.pages).transfer(ino, id);
+        if let Some(pending) = locked(&self.pending).get(&id) {
+            self.coherence.begin_transfer(id, &pending.tracked);
         }
         // Held until it is known whether there is memory: what is given back afterwards finds the
         // starved one.

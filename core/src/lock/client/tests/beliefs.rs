@@ -53,7 +53,7 @@ fn a_lock_stays_until_what_was_told_is_forgotten_and_serves_meanwhile() {
     let asked = client.acquire(soon, OpId(1), name(), Mode::Read, Class::Ordinary);
     assert!(matches!(asked, Ok(Acquired::Held { .. })), "the recall may wait for it");
     let believed = client.believe(soon, &name());
-    assert_eq!(believed, BRIEF, "names would have to be recalled again");
+    assert_eq!(believed, Duration::ZERO, "the lock is contended");
     client.forgotten(soon, &recall);
     assert_eq!(client.poll_recall(), None, "a user is left");
     client.release_all(soon, OpId(1));
@@ -136,6 +136,18 @@ fn a_recall_that_hangs_delays_a_lock_only_until_its_time_is_over() {
     assert!(client.poll_recall().is_some());
     client.forgotten(now, &recall);
     assert_eq!(pass(&mut client, now.plus(VALID)).1, None);
+}
+
+#[test]
+fn lock_waits_for_the_recall_of_an_acl_without_a_time_limit() {
+    let (mut client, now) = calm();
+    client.cache_acl(now, &name());
+    let now = now.plus(10 * VALID);
+    revoke(&mut client, now, 5, Mode::Null);
+    assert_eq!(pass(&mut client, FOREVER), (FOREVER, None));
+    let recall = client.poll_recall().filter(|recall| !recall.names).expect("the ACL is recalled");
+    client.forgotten(now, &recall);
+    assert_eq!(client.poll_action(), drops(Mode::Null, 0));
 }
 
 #[test]

@@ -1,22 +1,20 @@
-//! Threads for jobs that may wait for later ones: as many as there are jobs.
+//! A thread pool that grows on demand, for jobs that may wait for later jobs.
 //!
 //! # Invariants
 //!
-//! * A job waits for another's end only if the system has no more threads to give.
-//! * Up to [`IDLE_MAX`] threads stay for the next job, and there is always one.
-//!
-//! What this module deliberately doesn't know: what a job does.
+//! * A job waits for a free thread only if the system cannot start another.
+//! * Up to [`IDLE_MAX`] threads stay for later jobs, and there is always one thread.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-const IDLE_MAX: usize = 2;
+const IDLE_MAX: usize = 6;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The threads. They end after it, when their jobs have.
-pub(super) struct Crew(Arc<Shared>);
+/// The pool. After it is dropped, its threads finish their jobs and exit.
+pub(super) struct BlockingPool(Arc<Shared>);
 
 struct Shared {
     name: &'static str,
@@ -31,10 +29,11 @@ struct Jobs {
     closed: bool,
 }
 
-impl Crew {
-    pub(super) fn new(name: &'static str) -> io::Result<Crew> {
-        let crew = Crew(Arc::new(Shared { name, jobs: Mutex::default(), news: Condvar::new() }));
-        crew.grow().map(|()| crew)
+impl BlockingPool {
+    pub(super) fn new(name: &'static str) -> io::Result<BlockingPool> {
+        let pool =
+            BlockingPool(Arc::new(Shared { name, jobs: Mutex::default(), news: Condvar::new() }));
+        pool.grow().map(|()| pool)
     }
 
     pub(super) fn run(&self, job: impl FnOnce() + Send + 'static) {
@@ -54,7 +53,7 @@ impl Crew {
     }
 }
 
-impl Drop for Crew {
+impl Drop for BlockingPool {
     fn drop(&mut self) {
         self.0.jobs().closed = true;
         self.0.news.notify_all();

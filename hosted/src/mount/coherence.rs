@@ -1,0 +1,355 @@
+//! Coherence of the kernel's caches with the cluster locks.
+//!
+//! The kernel caches directory entries, attributes, ACLs and pages. This module records what each
+//! reply lets it cache, and invalidates that before the covering lock is released.
+//!
+//! ```text
+//!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> core
+//!   kernel <-- reply ---- reply: record, limit the TTLs <-------------------------- core
+//!   kernel <-- notify --- run(Task): barrier, invalidate <-- recall <-------------- core
+//!                            '-----------------------------> Action::Invalidated -> core
+//! ```
+//!
+//! The module starts no thread and makes no system call of its own: it reaches the kernel through
+//! [`Kernel`]. The simulator therefore runs it unchanged against a model of the kernel.
+//!
+//! # Invariants
+//!
+//! * Only [`Coherence::run`] blocks. A notification can wait for a request in flight, so a thread
+//!   that reads requests never calls it, and every task gets a thread of its own.
+//! * No mutex is held across a call into [`Kernel`] that can block.
+
+use crate::fuse::{Buffer, Caching, Notified};
+use metadata::{Metadata, Subject};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, Request, RequestId, Valid};
+use outrider_core::format::Ino;
+use outrider_core::lock::client::beliefs::Recall;
+use outrider_hal::Instant;
+use pages::{InvalidationId, Pages, Role};
+use records::Place;
+use std::io;
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+mod barrier;
+mod linux;
+mod metadata;
+mod pages;
+mod records;
+
+pub(super) use linux::{Linux, block_on};
+
+/// How long a page invalidation gets before a second attempt starts. Pages are requested in bursts,
+/// and each blocked attempt keeps a thread.
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+/// A write-back can be held up by a truncation, which is held up by earlier write-backs.
+const WRITE_BACK_ROUNDS: u32 = 3;
+/// A late write-back that has waited this long for its lock may be part of a deadlock.
+const LATE_WRITE_BACK: Duration = Duration::from_secs(1);
+
+/// The kernel's side of a mount: notifications, evidence about threads, and time.
+///
+/// The `async` methods can block. Linux implements them as blocking calls, and the simulator
+/// suspends them.
+#[expect(async_fn_in_trait, reason = "each future stays on the thread that made it")]
+pub trait Kernel {
+    /// The clock by which the kernel's TTLs expire.
+    fn now(&self) -> Instant;
+
+    /// Pauses the calling task.
+    async fn sleep(&self, duration: Duration);
+
+    /// Whether an entry can be expired without unmounting what is mounted on it (Linux 6.2).
+    fn can_expire_entries(&self) -> bool;
+
+    /// Expires a directory entry. Waits for the directory's inode lock.
+    async fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified>;
+
+    /// Invalidates an inode's attributes and ACLs. The kernel then discards the replies to GETATTR,
+    /// LOOKUP and ACL requests that it has already sent for the inode.
+    fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified>;
+
+    /// The same, and drops the pages of a byte range. Waits for locked pages, and writes back
+    /// dirty ones.
+    async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified>;
+
+    /// Whether a page can be dropped while a copy of it is still being written back (before Linux
+    /// 6.16).
+    fn writes_back_copies(&self) -> bool;
+
+    /// Waits until the mount has received the requests that the kernel has queued so far.
+    async fn drain_requests(&self);
+
+    /// Whether there is proof that a thread is in no call that can receive entries or attributes.
+    async fn has_left_call(&self, thread: u32) -> bool;
+}
+
+/// A step for the owner to take.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most are requests, and are passed on at once")]
+pub enum Action {
+    /// Submit this request to the core.
+    Submit(RequestId, Request<Buffer>),
+    /// [Run](Coherence::run) this task on a thread that may block.
+    Run(Task),
+    /// Tell the core that the reply barrier of this recall has passed.
+    RepliesApplied(Recall),
+    /// Tell the core that this recall is complete.
+    Invalidated(Recall),
+}
+
+/// Work that can block in the kernel.
+#[derive(Debug)]
+pub struct Task(Work);
+
+#[derive(Debug)]
+enum Work {
+    InvalidateMetadata(Recall),
+    InvalidateAllAttributes,
+    ExpireEntry(Place),
+    InvalidatePages(InvalidationId),
+    /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
+    RetryPages(InvalidationId),
+    WatchLateWriteBack(RequestId, Ino),
+}
+
+impl From<Work> for Action {
+    fn from(work: Work) -> Action {
+        Action::Run(Task(work))
+    }
+}
+
+/// What a request means for the kernel's caches. Kept from [`Coherence::begin`] until the reply.
+#[derive(Debug, Default)]
+pub struct Tracked {
+    thread: u32,
+    subject: Subject,
+    role: Role,
+    changed_dirs: [Option<Ino>; 2],
+}
+
+/// The result of a request, as the core gave it.
+#[derive(Debug, Clone, Copy)]
+pub struct Outcome<'a> {
+    /// The reply or error.
+    pub result: &'a Result<Reply, OpError>,
+    /// The entries, if it is a directory listing.
+    pub listing: &'a [u8],
+    /// The longest TTLs that the locks allow.
+    pub valid: Valid,
+}
+
+/// Which opens read through the page cache.
+#[derive(Debug, Clone, Copy)]
+pub struct PagePolicy {
+    /// The most that a read-only open may use.
+    pub most: Caching,
+    /// Whether that includes files that are neither immutable nor opened to be run.
+    pub caches_mutable_files: bool,
+}
+
+/// The record of one kernel's caches.
+#[derive(Debug, Default)]
+pub struct Coherence {
+    metadata: Metadata,
+    pages: Mutex<Pages>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic aborts the program, so no thread goes on with half-updated records.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Coherence {
+    /// Records a request, in the order in which the kernel sent them. `is_ioctl` marks a GETATTR or
+    /// SETATTR that stands for an ioctl, whose reply has no attributes.
+    pub fn begin(&self, id: RequestId, request: &Request<Buffer>, is_ioctl: bool) -> Tracked {
+        let (op, thread) = (&request.op, request.caller.pid);
+        let subject = match *op {
+            Op::Release { ino, handle } => match locked(&self.pages).close(ino, handle) {
+                Some(access) if access.writes() => Subject::WriterClosed(ino),
+                Some(_) | None => Subject::None,
+            },
+            _ if is_ioctl => Subject::None,
+            _ => Subject::of(op),
+        };
+        self.metadata.begin(thread, op, &subject);
+        let role = Role::of(op);
+        if let Role::WritesBack(ino) = role {
+            locked(&self.pages).begin_write_back(id, ino);
+        }
+        Tracked { thread, subject, role, changed_dirs: op.changed_dirs() }
+    }
+
+    /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
+    /// when no cached page conflicts with it any more.
+    pub fn enqueue(
+        &self,
+        kernel: &impl Kernel,
+        id: RequestId,
+        request: Request<Buffer>,
+    ) -> Vec<Action> {
+        match Role::of(&request.op) {
+            Role::Queued(ino) => locked(&self.pages).enqueue(ino, id, request),
+            Role::WritesBack(ino)
+                if kernel.writes_back_copies() && locked(&self.pages).is_late(&request.op) =>
+            {
+                vec![Work::WatchLateWriteBack(id, ino).into(), Action::Submit(id, request)]
+            }
+            Role::None | Role::Opens(..) | Role::WritesBack(_) => vec![Action::Submit(id, request)],
+        }
+    }
+
+    /// Records that the core has started to transfer data for a request, under its lock.
+    pub fn begin_transfer(&self, id: RequestId, tracked: &Tracked) {
+        if let Role::Queued(ino) = tracked.role {
+            locked(&self.pages).begin_transfer(ino, id);
+        }
+    }
+
+    /// Records a reply and has `write` send it, with the TTLs that it may carry and, for an open,
+    /// the file's use of the page cache.
+    pub fn reply(
+        &self,
+        kernel: &impl Kernel,
+        policy: PagePolicy,
+        (id, tracked): (RequestId, &Tracked),
+        outcome: Outcome<'_>,
+        write: impl FnOnce(&Valid, Option<Caching>),
+    ) -> Vec<Action> {
+        let open = |ino, handle, access| {
+            let is_stable = access == OpenAccess::Execute
+                || outcome.valid.seen.is_some_and(|file| file.immutable);
+            let most = match policy.most {
+                Caching::Reads if !is_stable && !policy.caches_mutable_files => Caching::Keeps,
+                most => most,
+            };
+            Some(locked(&self.pages).open((ino, handle), access, most))
+        };
+        let (mut caching, mut actions) = (None, Vec::new());
+        match (tracked.role, outcome.result) {
+            (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
+                caching = open(ino, *handle, access);
+            }
+            (Role::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
+                caching = open(attr.ino, *handle, access);
+            }
+            (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
+                actions = locked(&self.pages).dequeue(ino, id, Some(*bytes));
+            }
+            (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
+            (Role::WritesBack(_), _) => locked(&self.pages).end_write_back(id),
+            (Role::None | Role::Opens(..), _) => {}
+        }
+        if *outcome.result == Err(OpError::Stale) {
+            // The retried call then sends a GETATTR before it locks the directory again, and the
+            // core can hold that request until the invalidation is over. An error means that the
+            // connection has ended.
+            for dir in tracked.changed_dirs.iter().flatten() {
+                let _ = kernel.invalidate_attributes(*dir);
+            }
+        }
+        let Tracked { thread, subject, .. } = tracked;
+        self.metadata.reply(kernel, *thread, subject, outcome, |valid| write(valid, caching));
+        actions
+    }
+
+    /// Takes the core's request to invalidate what is cached under a lock.
+    pub fn recall(&self, recall: Recall) -> Option<Action> {
+        match recall.pages {
+            Some(kept) => Some(locked(&self.pages).recall(recall, kept)),
+            None => self.metadata.admit(recall).then(|| Work::InvalidateMetadata(recall).into()),
+        }
+    }
+
+    /// Invalidates what it can when the lease has expired. Pages that may be dirty stay, unless the
+    /// lease is lost `for_good`.
+    pub fn lose_lease(&self, for_good: bool) -> Vec<Action> {
+        let pages = locked(&self.pages).lose_lease(for_good);
+        pages.into_iter().chain([Work::InvalidateAllAttributes.into()]).collect()
+    }
+
+    /// Runs a task to its end, and passes what follows from it to `perform`.
+    pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
+        match task.0 {
+            Work::InvalidateMetadata(recall) => {
+                self.metadata.invalidate(kernel, recall, &perform).await;
+            }
+            Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
+            // This only provokes a request. If it fails, the barrier waits for the TTL.
+            Work::ExpireEntry((dir, name)) => drop(kernel.expire_entry(dir, &name).await),
+            Work::InvalidatePages(id) => self.invalidate_pages(kernel, id, &perform).await,
+            Work::RetryPages(id) => {
+                kernel.sleep(RETRY_DELAY).await;
+                self.invalidate_pages(kernel, id, &perform).await;
+            }
+            Work::WatchLateWriteBack(id, ino) => {
+                self.watch_late_write_back(kernel, id, ino, &perform).await;
+            }
+        }
+    }
+
+    async fn invalidate_pages(
+        &self,
+        kernel: &impl Kernel,
+        id: InvalidationId,
+        perform: &impl Fn(Action),
+    ) {
+        loop {
+            let Some(attempt) = locked(&self.pages).attempt(id) else { return };
+            for range in attempt.ranges {
+                // An error means that the connection has ended, and nothing more can be done.
+                let _ = kernel.invalidate_pages(attempt.ino, range).await;
+                if !locked(&self.pages).is_at(id, attempt.ino) {
+                    return;
+                }
+            }
+            if attempt.may_be_dirty && kernel.writes_back_copies() {
+                self.await_write_backs(kernel, attempt.ino).await;
+            }
+            let next = locked(&self.pages).finish_attempt(id, attempt.ino);
+            match next {
+                Some(Action::Run(_)) => {}
+                Some(action) => return perform(action),
+                None => return,
+            }
+        }
+    }
+
+    /// Waits for the write-backs that the kernel started before it dropped a file's pages. One that
+    /// it still holds back is missed, which is why the mount warns about such kernels.
+    async fn await_write_backs(&self, kernel: &impl Kernel, ino: Ino) {
+        for _ in 0..WRITE_BACK_ROUNDS {
+            kernel.drain_requests().await;
+            let in_flight = locked(&self.pages).write_backs(ino);
+            for id in in_flight {
+                while locked(&self.pages).is_writing_back(id) {
+                    kernel.sleep(RETRY_DELAY).await;
+                }
+                // Gives the kernel time to send what it held back for this request.
+                kernel.sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Breaks the deadlock around a write-back that arrives after its lock was released. A reader
+    /// locks the page and waits for the write-back, the write-back waits for the cluster lock, and
+    /// that can wait for the page to be dropped.
+    async fn watch_late_write_back(
+        &self,
+        kernel: &impl Kernel,
+        id: RequestId,
+        ino: Ino,
+        perform: &impl Fn(Action),
+    ) {
+        loop {
+            kernel.sleep(LATE_WRITE_BACK).await;
+            if !locked(&self.pages).is_writing_back(id) {
+                return;
+            }
+            let actions = locked(&self.pages).skip_file(ino);
+            actions.into_iter().for_each(perform);
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The reply barrier: which threads may not have applied their last reply yet.
+//!
+//! Writing a reply only wakes the calling thread, which later copies the entry and attributes into
+//! the kernel's caches itself. An invalidation that overtakes the thread does harm in two ways:
+//!
+//! * The thread caches the reply afterwards, with its full TTL.
+//! * Or the kernel discards the reply, and the thread goes on with the inode's previous attributes,
+//!   however old they are.
+//!
+//! # Invariants
+//!
+//! * A thread has one synchronous request at a time, so one record for each thread is enough.
+//! * A record ends for one of these reasons only:
+//!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
+//!   2. [`Kernel::has_left_call`](super::Kernel::has_left_call) proves that the call has returned.
+//!   3. The kernel is certain to discard the reply, and already has attributes that were read since
+//!      the lock was granted.
+//!   4. The reply's TTL and [`LATE`] have passed.
+
+use super::records::Place;
+use outrider_core::client::acl::AclKind;
+use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::format::Ino;
+use outrider_core::lock::LockName;
+use outrider_core::lock::client::beliefs::LATE;
+use outrider_core::lock::client::epochs::Epoch;
+use outrider_core::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Slots of [`Barrier::current`]. A collision only makes a barrier wait for more evidence.
+const CURRENT_SLOTS: u64 = 4093;
+
+/// A reply that carries an entry or attributes.
+#[derive(Debug, Default)]
+pub(super) struct Sent {
+    /// The locks that cover its attributes.
+    pub(super) locks: Vec<LockName>,
+    /// The entry, if this is a LOOKUP reply with an entry TTL. Every other entry is applied under
+    /// the directory's inode lock, which the notification takes too.
+    pub(super) entry: Option<Place>,
+    /// Its attributes, unless it is a listing.
+    pub(super) inode: Option<SentInode>,
+}
+
+/// The attributes of one inode in a reply.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SentInode {
+    pub(super) ino: Ino,
+    /// Identifies the grant of the lock under which they were read.
+    pub(super) grant: Epoch,
+    /// The request did not wait for a lock, so no invalidation overtook it in the mount.
+    pub(super) is_prompt: bool,
+    /// Nothing of them stays cached if the inode is invalidated before they are applied.
+    pub(super) is_discardable: bool,
+}
+
+#[derive(Debug)]
+struct Unapplied {
+    sent: Sent,
+    /// The locks that cover its entry: more than one if the entry was renamed since.
+    entry_locks: Vec<LockName>,
+    serial: u64,
+    deadline: Instant,
+}
+
+/// A reply that a recall waits for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Awaited {
+    pub(super) thread: u32,
+    serial: u64,
+}
+
+/// The last reply of each thread, until it is known to be applied.
+#[derive(Debug, Default)]
+pub(super) struct Barrier {
+    threads: BTreeMap<u32, Unapplied>,
+    /// Inodes whose attributes the kernel has applied under a grant, by slot.
+    current: BTreeMap<u64, (Ino, Epoch)>,
+    serials: u64,
+}
+
+impl Barrier {
+    /// Records a reply before it is written.
+    pub(super) fn add(&mut self, now: Instant, thread: u32, sent: Sent, ttl: Duration) {
+        self.serials += 1;
+        let entry_locks = sent.entry.iter().map(|(dir, _)| LockName::inode(*dir)).collect();
+        let (serial, deadline) = (self.serials, now.plus(ttl + LATE));
+        self.threads.insert(thread, Unapplied { sent, entry_locks, serial, deadline });
+    }
+
+    /// Takes a request as evidence about its thread's last reply.
+    pub(super) fn on_request(&mut self, thread: u32, op: &Op) {
+        let last = self.threads.get(&thread);
+        if last.is_some_and(|last| proves_applied(op, last.sent.inode.is_none())) {
+            self.mark_applied(thread);
+        }
+    }
+
+    /// A rename has begun. A reply about the old name would now be applied to the new one.
+    pub(super) fn on_rename(&mut self, from: &Place, to: &Place) {
+        let (old, new) = (LockName::inode(from.0), LockName::inode(to.0));
+        for last in self.threads.values_mut() {
+            if last.entry_locks.contains(&old) && !last.entry_locks.contains(&new) {
+                last.entry_locks.push(new);
+            }
+        }
+    }
+
+    /// The replies under a lock that may not have been applied.
+    pub(super) fn under(&self, lock: &LockName) -> Vec<Awaited> {
+        let is_under =
+            |at: &Unapplied| at.sent.locks.contains(lock) || at.entry_locks.contains(lock);
+        let replies = self.threads.iter().filter(|(_, last)| is_under(last));
+        replies.map(|(thread, last)| Awaited { thread: *thread, serial: last.serial }).collect()
+    }
+
+    /// Whether a recall of this lock must still wait for a reply. If it need not because the reply
+    /// can be discarded, the inode is added to those that the recall must `invalidate`.
+    pub(super) fn holds_up(
+        &self,
+        now: Instant,
+        lock: &LockName,
+        awaited: Awaited,
+        invalidate: &mut Vec<Ino>,
+    ) -> bool {
+        let Some(last) = self.find(awaited).filter(|last| now < last.deadline) else {
+            return false;
+        };
+        let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(lock));
+        let discarded = inode.filter(|inode| inode.is_discardable && self.is_current(inode));
+        invalidate.extend(discarded.map(|inode| inode.ino));
+        discarded.is_none()
+    }
+
+    /// The entry that an awaited LOOKUP reply carries.
+    pub(super) fn entry(&self, awaited: Awaited) -> Option<Place> {
+        self.find(awaited)?.sent.entry.clone()
+    }
+
+    /// The call that received this reply has returned.
+    pub(super) fn on_call_left(&mut self, awaited: Awaited) {
+        if self.find(awaited).is_some() {
+            self.mark_applied(awaited.thread);
+        }
+    }
+
+    /// Drops the records whose deadline has passed.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        self.threads.retain(|_, last| now < last.deadline);
+    }
+
+    fn find(&self, Awaited { thread, serial }: Awaited) -> Option<&Unapplied> {
+        self.threads.get(&thread).filter(|last| last.serial == serial)
+    }
+
+    fn mark_applied(&mut self, thread: u32) {
+        let inode = self.threads.remove(&thread).and_then(|last| last.sent.inode);
+        if let Some(SentInode { ino, grant, is_prompt: true, .. }) = inode {
+            self.current.insert(ino.0 % CURRENT_SLOTS, (ino, grant));
+        }
+    }
+
+    fn is_current(&self, SentInode { ino, grant, .. }: &SentInode) -> bool {
+        self.current.get(&(ino.0 % CURRENT_SLOTS)) == Some(&(*ino, *grant))
+            || is_active(Mutant::OnlyReplyDiscarded)
+    }
+}
+
+/// Whether a thread can send this request only after it has applied its previous reply.
+fn proves_applied(op: &Op, after_listing: bool) -> bool {
+    match op {
+        // Applying attributes can drop pages, which writes dirty ones back.
+        Op::Write { at: WriteAt::Mapped(_), .. } => is_active(Mutant::WriteBackPassesBarrier),
+        // These are sent in the background, from whichever thread drops the last reference.
+        Op::Forget { .. } | Op::Release { .. } | Op::Releasedir { .. } => false,
+        // Security modules read labels while an entry is being instantiated.
+        Op::Getxattr { name, .. } => AclKind::of(name.name()).is_some(),
+        // Entries are applied while they are copied to the caller's buffer, which can fault.
+        Op::ReadPages { .. } => !after_listing,
+        _ => true,
+    }
+}

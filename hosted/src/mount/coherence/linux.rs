@@ -1,0 +1,100 @@
+//! The [`Kernel`] of a real mount.
+
+use super::{Kernel, PagePolicy, locked};
+use crate::fuse::{Notified, Notifier, Replies};
+use crate::mount::blocking_pool::BlockingPool;
+use crate::sys::calls::{has_exited, is_in_unrelated_call};
+use outrider_core::format::Ino;
+use outrider_hal::Instant;
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// How long one poll of the barrier waits for `/proc`.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// A FUSE connection, and the threads that use it.
+pub(in crate::mount) struct Linux {
+    replies: Replies,
+    notifier: Notifier,
+    pool: Arc<BlockingPool>,
+    /// Threads whose files in `/proc` are being read.
+    probed: Arc<Mutex<BTreeSet<u32>>>,
+}
+
+impl Linux {
+    pub(in crate::mount) fn new(replies: Replies, pool: Arc<BlockingPool>) -> Linux {
+        Linux { notifier: replies.notifier(), replies, pool, probed: Arc::default() }
+    }
+
+    pub(in crate::mount) fn page_policy(&self) -> PagePolicy {
+        let caches_mutable_files = self.replies.caches_mutable_files();
+        PagePolicy { most: self.replies.caching(), caches_mutable_files }
+    }
+}
+
+impl Kernel for Linux {
+    fn now(&self) -> Instant {
+        let now = clock_gettime(ClockId::Monotonic);
+        Instant(now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned())
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+
+    fn can_expire_entries(&self) -> bool {
+        self.notifier.can_expire()
+    }
+
+    async fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
+        self.notifier.expire_entry(dir, name)
+    }
+
+    fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified> {
+        self.notifier.drop_attributes(ino)
+    }
+
+    async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
+        self.notifier.drop_range(ino, bytes)
+    }
+
+    fn writes_back_copies(&self) -> bool {
+        self.replies.writes_copies()
+    }
+
+    async fn drain_requests(&self) {
+        self.replies.catch_up();
+    }
+
+    async fn has_left_call(&self, thread: u32) -> bool {
+        if has_exited(thread) {
+            return true;
+        }
+        // Reading `/proc` waits while the process is in execve(2), which can wait for this mount.
+        // So another thread reads it, and at most one for each calling thread.
+        if !locked(&self.probed).insert(thread) {
+            return false;
+        }
+        let (probed, (sender, receiver)) = (Arc::clone(&self.probed), sync_channel(1));
+        self.pool.run(move || {
+            let has_left = is_in_unrelated_call(thread);
+            locked(&probed).remove(&thread);
+            // After a timeout the receiver is gone, and the barrier asks again.
+            let _ = sender.send(has_left);
+        });
+        receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(false)
+    }
+}
+
+/// Runs a task on [`Linux`], whose methods block the thread instead of suspending the task.
+pub(in crate::mount) fn block_on(task: impl Future<Output = ()>) {
+    let poll = pin!(task).poll(&mut Context::from_waker(Waker::noop()));
+    assert_eq!(poll, Poll::Ready(()), "no method of `Linux` suspends");
+}

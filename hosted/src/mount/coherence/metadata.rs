@@ -1,0 +1,331 @@
+//! Invalidation of cached directory entries, attributes and ACLs.
+//!
+//! # Invariants
+//!
+//! * A reply with a TTL is recorded before a recall takes the records of its lock. A reply that the
+//!   core made before a recall, and that is written after it, gets no TTL.
+//! * A thread that the mount cannot identify gets no TTL.
+//! * Invalidation follows the [reply barrier](super::barrier).
+//! * An ACL is recorded when it is requested. It needs no barrier: the kernel does not cache an ACL
+//!   if the inode was invalidated after the request was sent.
+//! * Entries are expired, not dropped, so that mounts on or below them stay.
+//! * A renamed entry keeps its TTL. So its target is recorded, and no reply about either name gets
+//!   a TTL while the rename is in flight.
+//! * Entry recalls of one lock run one after the other. A second one would find no records, and
+//!   finish while the first still has entries to expire.
+//! * If a notification fails, the recall is complete only when every TTL has expired.
+
+use super::barrier::{Awaited, Barrier, Sent, SentInode};
+use super::records::{Place, Records, Taken};
+use super::{Action, Kernel, Outcome, Work, locked};
+use outrider_core::client::acl::AclKind;
+use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
+use outrider_core::format::Ino;
+use outrider_core::lock::LockName;
+use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// How often expired records are dropped.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// The first and the longest pause between two polls of the barrier.
+const POLL_MIN: Duration = Duration::from_micros(50);
+const POLL_MAX: Duration = Duration::from_millis(4);
+
+/// What the reply to a request can put into the entry and attribute caches.
+#[derive(Debug, Default)]
+pub(super) enum Subject {
+    #[default]
+    None,
+    /// GETATTR: attributes of an inode that the calling thread holds a reference to.
+    Getattr(Ino),
+    /// Attributes, from any other request without a name.
+    Attributes,
+    Lookup(Place),
+    /// A new entry.
+    Create(Place),
+    /// The entries of this directory, with attributes.
+    Listing(Ino),
+    /// Source and target; an exchange moves both.
+    Rename([Place; 2]),
+    /// A file that was open for writing. Closing it frees its preallocated blocks.
+    WriterClosed(Ino),
+}
+
+impl Subject {
+    pub(super) fn of(op: &Op) -> Subject {
+        match op {
+            Op::Getattr { ino } => Subject::Getattr(*ino),
+            Op::Setattr { .. } | Op::Find { .. } | Op::Tmpfile { .. } => Subject::Attributes,
+            Op::Lookup { dir, name } => Subject::Lookup((*dir, name.bytes().into())),
+            Op::Create { dir, name, .. }
+            | Op::Mkdir { dir, name, .. }
+            | Op::Mknod { dir, name, .. }
+            | Op::Symlink { dir, name }
+            | Op::Link { dir, name, .. } => Subject::Create((*dir, name.bytes().into())),
+            Op::Readdir { ino, plus: true, .. } => Subject::Listing(*ino),
+            Op::Rename { dir, name, to_dir, to_name, .. } => {
+                Subject::Rename([(*dir, name.bytes().into()), (*to_dir, to_name.bytes().into())])
+            }
+            _ => Subject::None,
+        }
+    }
+}
+
+/// The entries, attributes and ACLs of one kernel.
+#[derive(Debug, Default)]
+pub(super) struct Metadata(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    records: Records,
+    barrier: Barrier,
+    /// The number of the newest recall that has taken its records.
+    last_recall: u64,
+    /// Locks with an entry recall in progress, and the recall that waits for it.
+    expiring: BTreeMap<LockName, Option<Recall>>,
+    next_sweep: Instant,
+}
+
+impl Metadata {
+    /// Records a request.
+    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &Subject) {
+        let state = &mut *locked(&self.0);
+        state.barrier.on_request(thread, op);
+        match (subject, op) {
+            (Subject::Getattr(ino), _) => state.records.on_getattr(*ino, thread),
+            (Subject::Rename([one, other]), _) => {
+                // A recall in progress has taken the records of entries that are still cached.
+                let [one_is_cached, other_is_cached] = [one, other].map(|place| {
+                    state.records.has_entry(place)
+                        || state.expiring.contains_key(&LockName::inode(place.0))
+                });
+                state.records.begin_rename(other, one_is_cached);
+                state.records.begin_rename(one, other_is_cached);
+                state.barrier.on_rename(one, other);
+                state.barrier.on_rename(other, one);
+            }
+            (_, Op::Getxattr { ino, name })
+                if AclKind::of(name.name()).is_some() && !is_active(Mutant::AclNotRecorded) =>
+            {
+                state.records.add_acl(*ino, thread);
+            }
+            (_, _) => {}
+        }
+    }
+
+    /// Records a reply, and has `write` send it with the TTLs that were recorded.
+    pub(super) fn reply(
+        &self,
+        kernel: &impl Kernel,
+        thread: u32,
+        subject: &Subject,
+        mut outcome: Outcome<'_>,
+        write: impl FnOnce(&Valid),
+    ) {
+        let no_ttl = Valid::default();
+        match subject {
+            Subject::Rename(places) => {
+                write(&no_ttl);
+                let (now, mut state) = (kernel.now(), locked(&self.0));
+                places.iter().for_each(|place| state.records.end_rename(now, place));
+            }
+            Subject::WriterClosed(ino) => {
+                write(&no_ttl);
+                if locked(&self.0).records.has_attributes(*ino) {
+                    // An error means that the connection has ended.
+                    let _ = kernel.invalidate_attributes(*ino);
+                }
+            }
+            Subject::None => write(&no_ttl),
+            _ if thread == 0 => write(&no_ttl),
+            // It was made under no lock, so no recall would follow.
+            _ if outcome.valid.recalled.is_none() => write(&outcome.valid),
+            _ => {
+                if !kernel.can_expire_entries() {
+                    outcome.valid.names = Duration::ZERO;
+                }
+                let valid = locked(&self.0).record(kernel.now(), thread, subject, outcome);
+                write(&valid);
+            }
+        }
+    }
+
+    /// Whether a recall can start now. If not, the recall in progress runs it afterwards.
+    pub(super) fn admit(&self, recall: Recall) -> bool {
+        let expiring = &mut locked(&self.0).expiring;
+        if !recall.names {
+            return true;
+        }
+        let is_free = !expiring.contains_key(&recall.name);
+        let next = expiring.entry(recall.name).or_default();
+        // The core waits only for the newest.
+        if !is_free && next.is_none_or(|next| next.number < recall.number) {
+            *next = Some(recall);
+        }
+        is_free
+    }
+
+    /// Carries out a recall that was admitted.
+    pub(super) async fn invalidate(
+        &self,
+        kernel: &impl Kernel,
+        recall: Recall,
+        perform: &impl Fn(Action),
+    ) {
+        let (mut taken, awaited) = {
+            let mut state = locked(&self.0);
+            state.last_recall = recall.number.max(state.last_recall);
+            (state.records.take(kernel.now(), &recall), state.barrier.under(&recall.name))
+        };
+        if !is_active(Mutant::BarrierSkipped) {
+            self.await_replies(kernel, &recall.name, awaited, &mut taken.inodes, perform).await;
+        }
+        if !taken.entries.is_empty() {
+            perform(Action::RepliesApplied(recall));
+        }
+        if notify(kernel, taken).await.is_err() {
+            let now = kernel.now();
+            let expiry = locked(&self.0).records.last_expiry(now);
+            kernel.sleep(expiry.since(now)).await;
+        }
+        let next = if recall.names { locked(&self.0).next_recall(&recall.name) } else { None };
+        perform(Action::Invalidated(recall));
+        next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
+    }
+
+    /// Invalidates all attributes and ACLs, because the lease has expired. The kernel's clock may
+    /// have stopped with the host. Without a directory's attributes it uses no entry there either.
+    pub(super) fn invalidate_all(&self, kernel: &impl Kernel) {
+        let inodes = locked(&self.0).records.inodes();
+        // An error means that the connection has ended.
+        let _ = inodes.into_iter().try_for_each(|ino| kernel.invalidate_attributes(ino).map(drop));
+    }
+
+    /// The reply barrier. Adds to `inodes` those whose invalidation replaces waiting.
+    async fn await_replies(
+        &self,
+        kernel: &impl Kernel,
+        lock: &LockName,
+        mut awaited: Vec<Awaited>,
+        inodes: &mut Vec<Ino>,
+        perform: &impl Fn(Action),
+    ) {
+        let mut retain = |awaited: &mut Vec<Awaited>| {
+            let (now, state) = (kernel.now(), locked(&self.0));
+            awaited.retain(|reply| state.barrier.holds_up(now, lock, *reply, inodes));
+        };
+        let mut pause = POLL_MIN;
+        loop {
+            retain(&mut awaited);
+            for reply in &awaited {
+                if kernel.has_left_call(reply.thread).await {
+                    locked(&self.0).barrier.on_call_left(*reply);
+                }
+            }
+            retain(&mut awaited);
+            if awaited.is_empty() {
+                return;
+            }
+            if pause < POLL_MAX && 2 * pause >= POLL_MAX {
+                // A thread that spins on a cached path never blocks and sends no request. Expiring
+                // its entry early is harmless, and makes it send one.
+                for reply in &awaited {
+                    let entry = locked(&self.0).barrier.entry(*reply);
+                    entry.into_iter().for_each(|entry| perform(Work::ExpireEntry(entry).into()));
+                }
+            }
+            kernel.sleep(pause).await;
+            pause = POLL_MAX.min(2 * pause);
+        }
+    }
+}
+
+impl State {
+    /// Records what a reply lets the kernel cache, and returns the TTLs that it may carry.
+    fn record(&mut self, now: Instant, thread: u32, subject: &Subject, to: Outcome<'_>) -> Valid {
+        if self.next_sweep <= now {
+            self.next_sweep = now.plus(SWEEP_INTERVAL);
+            self.records.sweep(now);
+            self.barrier.sweep(now);
+        }
+        let mut valid = match is_active(Mutant::LateReplyKeepsTtl) {
+            true => to.valid,
+            false => to.valid.heard_at(self.last_recall),
+        };
+        let mut sent = Sent::default();
+        let attr = match (subject, to.result) {
+            (Subject::Listing(dir), Ok(Reply::Bytes)) => {
+                let entries = || EntryReader::new(to.listing);
+                self.limit_ttls(&mut valid, *dir, None, entries().count());
+                for entry in entries() {
+                    self.records.add_entry(now, *dir, entry.name, valid.names);
+                    entry.attr.iter().for_each(|attr| self.add_attr(now, attr, &valid, &mut sent));
+                }
+                None
+            }
+            (_, Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr))) => Some(attr),
+            (Subject::Lookup(_), Err(OpError::NotFound)) => None,
+            (_, _) => return Valid::default(),
+        };
+        if let Subject::Lookup(place) | Subject::Create(place) = subject {
+            self.limit_ttls(&mut valid, place.0, Some(&place.1), 1);
+            self.records.add_entry(now, place.0, &place.1, valid.names);
+            let may_revalidate = matches!(subject, Subject::Lookup(_)) && attr.is_some();
+            sent.entry = (may_revalidate && !valid.names.is_zero()).then(|| place.clone());
+        }
+        if let Some(attr) = attr {
+            self.add_attr(now, attr, &valid, &mut sent);
+            // After an invalidation, a LOOKUP reply can still create the inode again.
+            let is_discardable = matches!(subject, Subject::Getattr(_))
+                || matches!(subject, Subject::Lookup(_)) && valid.of(attr).is_zero();
+            let (ino, grant, is_prompt) = (attr.ino, valid.grant, valid.is_prompt);
+            sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable });
+        }
+        if !sent.locks.is_empty() {
+            self.barrier.add(now, thread, sent, valid.names.max(valid.attributes));
+        }
+        valid
+    }
+
+    fn limit_ttls(&self, valid: &mut Valid, dir: Ino, name: Option<&[u8]>, count: usize) {
+        valid.names = self.records.limit_entry_ttl(count, valid.names);
+        if self.records.is_renaming(dir, name) {
+            (valid.names, valid.attributes) = (Duration::ZERO, Duration::ZERO);
+        }
+    }
+
+    fn add_attr(&mut self, now: Instant, attr: &Attr, valid: &Valid, sent: &mut Sent) {
+        self.records.add_attributes(now, attr.ino, valid.of(attr));
+        let lock = LockName::inode(attr.ino);
+        if !sent.locks.contains(&lock) {
+            sent.locks.push(lock);
+        }
+    }
+
+    /// An entry recall of this lock has finished. Returns the one that has waited for it.
+    fn next_recall(&mut self, lock: &LockName) -> Option<Recall> {
+        let next = self.expiring.get_mut(lock).and_then(Option::take);
+        if next.is_none() {
+            self.expiring.remove(lock);
+        }
+        next
+    }
+}
+
+async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> io::Result<()> {
+    let mut result = Ok(());
+    for (dir, name) in entries.iter().filter(|_| !is_active(Mutant::EntriesNotExpired)) {
+        result = result.and(kernel.expire_entry(*dir, name).await.map(drop));
+    }
+    inodes.sort_unstable();
+    inodes.dedup();
+    for ino in inodes.into_iter().filter(|_| !is_active(Mutant::AttributesNotInvalidated)) {
+        result = result.and(kernel.invalidate_attributes(ino).map(drop));
+    }
+    result
+}

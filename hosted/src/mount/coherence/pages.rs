@@ -1,0 +1,429 @@
+//! Invalidation of cached pages: before their lock is released, and before a local write bypasses
+//! them.
+//!
+//! ```text
+//!   page read ----> [ queue of ] ---------------------------------------> core: transfer, recorded
+//!   write --------> [ its file ] --> invalidation, if there are pages --> core
+//!   core: recall ------------------> invalidation ----------------------> core: invalidated
+//! ```
+//!
+//! # Invariants
+//!
+//! * A file is recorded before its pages are read, under their lock. It stays recorded until all of
+//!   them were dropped while none could be read.
+//! * While a file is open for reading and writing, its pages are read under the write lock. The
+//!   kernel drops older pages itself, before that open returns.
+//! * A write and a read of the same pages reach the core in their order of arrival, the second
+//!   after the reply to the first. So no page is cached while a write bypasses it.
+//! * So do two appends, which may be parts of one asynchronous append.
+//! * The kernel locks a page while it reads it, and invalidation waits for that lock. So an
+//!   invalidation skips the reads that wait for it. When another read arrives, a new attempt
+//!   starts, and the first attempt to finish counts.
+
+use super::{Action, Work};
+use crate::fuse::{Buffer, Caching};
+use cached_inodes::CachedInodes;
+use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
+use outrider_core::format::Ino;
+use outrider_core::lock::Mode;
+use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::mutant::{Mutant, is_active};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+mod cached_inodes;
+#[cfg(test)]
+mod tests;
+
+/// All bytes that a file can have.
+const ALL: Range<u64> = 0..u64::MAX;
+
+/// What a request means for the page cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Role {
+    #[default]
+    None,
+    /// It opens this file, or the one that its reply names.
+    Opens(Option<Ino>, OpenAccess),
+    /// It passes through this file's queue.
+    Queued(Ino),
+    /// It writes back pages of this file, or the kernel holds write-back until it ends.
+    WritesBack(Ino),
+}
+
+impl Role {
+    pub(super) fn of(op: &Op) -> Role {
+        match op {
+            Op::Open { ino, how } => Role::Opens(Some(*ino), how.access),
+            Op::Create { how, .. } => Role::Opens(None, how.access),
+            Op::Tmpfile { .. } => Role::Opens(None, OpenAccess::ReadWrite),
+            Op::Write { ino, at: WriteAt::Mapped(_), .. } => Role::WritesBack(*ino),
+            Op::Setattr { ino, set, .. } if set.size.is_some() => Role::WritesBack(*ino),
+            Op::ReadPages { ino, .. } | Op::Write { ino, .. } => Role::Queued(*ino),
+            _ => Role::None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct InvalidationId(u64);
+
+/// Pages of one file to invalidate now.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Attempt {
+    pub(super) ino: Ino,
+    pub(super) ranges: Vec<Range<u64>>,
+    /// They may have been modified through a mapping.
+    pub(super) may_be_dirty: bool,
+}
+
+#[derive(Debug)]
+struct Invalidation {
+    /// Processed from the last to the first.
+    files: Vec<Ino>,
+    range: Range<u64>,
+    /// What waits for it. If nothing does, pages can be read meanwhile.
+    then: Option<Action>,
+    /// An attempt is about to begin.
+    is_due: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Act {
+    /// A page read that may still wait for its lock.
+    AwaitsLock {
+        stores: bool,
+    },
+    /// A page read that has its lock.
+    Reads,
+    Writes,
+}
+
+/// A request in a file's queue.
+#[derive(Debug)]
+struct Entry {
+    id: RequestId,
+    act: Act,
+    appends: bool,
+    /// Whole pages.
+    range: Range<u64>,
+    /// The request, until it may be submitted.
+    held: Option<Box<Request<Buffer>>>,
+}
+
+impl Entry {
+    fn excludes(&self, other: &Entry) -> bool {
+        let differs = (self.act == Act::Writes) != (other.act == Act::Writes);
+        (differs && overlap(&self.range, &other.range)) || (self.appends && other.appends)
+    }
+}
+
+/// An open file.
+#[derive(Debug, Default)]
+struct File {
+    handles: BTreeMap<Handle, OpenAccess>,
+    /// How many handles write, and how many of those also read.
+    writing: usize,
+    storing: usize,
+    /// Where cached pages may have zeros past EOF: anywhere, if they were read before the file
+    /// was opened.
+    padding: Option<Range<u64>>,
+    queue: Vec<Entry>,
+}
+
+impl File {
+    /// The counters that include a handle with this access.
+    fn counts(&mut self, access: OpenAccess) -> impl Iterator<Item = &mut usize> {
+        let counts = [(&mut self.writing, access.writes()), (&mut self.storing, may_store(access))];
+        counts.into_iter().filter_map(|(count, belongs)| belongs.then_some(count))
+    }
+
+    fn pad(&mut self, zeros: Range<u64>) {
+        if !zeros.is_empty() {
+            let before = self.padding.take().unwrap_or(zeros.clone());
+            self.padding = Some(before.start.min(zeros.start)..before.end.max(zeros.end));
+        }
+    }
+}
+
+/// The pages of one kernel.
+#[derive(Debug, Default)]
+pub(super) struct Pages {
+    cached: CachedInodes,
+    files: BTreeMap<Ino, File>,
+    invalidations: BTreeMap<InvalidationId, Invalidation>,
+    invalidations_begun: u64,
+    write_backs: BTreeMap<RequestId, Ino>,
+}
+
+impl Pages {
+    /// Records an open. Returns how the descriptor uses the page cache, which is at most `most`.
+    pub(super) fn open(
+        &mut self,
+        (ino, handle): (Ino, Handle),
+        access: OpenAccess,
+        most: Caching,
+    ) -> Caching {
+        let file = self.file(ino);
+        let caching = if most == Caching::Drops || may_store(access) {
+            Caching::Drops
+        } else if access.writes() || file.writing > 0 {
+            Caching::Keeps
+        } else {
+            most
+        };
+        file.handles.insert(handle, access);
+        file.counts(access).for_each(|count| *count += 1);
+        caching
+    }
+
+    /// Records a close. Returns the handle's access.
+    pub(super) fn close(&mut self, ino: Ino, handle: Handle) -> Option<OpenAccess> {
+        let file = self.files.get_mut(&ino)?;
+        let access = file.handles.remove(&handle)?;
+        file.counts(access).for_each(|count| *count -= 1);
+        self.tidy(ino);
+        Some(access)
+    }
+
+    /// Appends a page read or a write to its file's queue.
+    pub(super) fn enqueue(
+        &mut self,
+        ino: Ino,
+        id: RequestId,
+        mut request: Request<Buffer>,
+    ) -> Vec<Action> {
+        let file = self.file(ino);
+        let (act, range) = match &mut request.op {
+            Op::ReadPages { at, len, stores, .. } => {
+                *stores = file.storing > 0;
+                (Act::AwaitsLock { stores: *stores }, whole_pages(*at, *len))
+            }
+            Op::Write { at: WriteAt::Offset(at), len, .. } if file.padding != Some(ALL) => {
+                (Act::Writes, whole_pages(*at, *len))
+            }
+            _ => (Act::Writes, ALL),
+        };
+        let appends = matches!(request.op, Op::Write { at: WriteAt::End, .. });
+        file.queue.push(Entry {
+            id,
+            act,
+            appends,
+            range: range.clone(),
+            held: Some(Box::new(request)),
+        });
+        let mut next = self.advance(ino);
+        if act != Act::Writes {
+            let may_hang =
+                |at: &Invalidation| at.files.last() == Some(&ino) && overlap(&at.range, &range);
+            for (id, invalidation) in &mut self.invalidations {
+                if may_hang(invalidation) && !std::mem::replace(&mut invalidation.is_due, true) {
+                    next.push(Work::RetryPages(*id).into());
+                }
+            }
+        }
+        next
+    }
+
+    /// The core has started the request's transfer.
+    pub(super) fn begin_transfer(&mut self, ino: Ino, id: RequestId) {
+        if let Some(entry) = self.file(ino).queue.iter_mut().find(|entry| entry.id == id)
+            && let Act::AwaitsLock { stores } = entry.act
+        {
+            entry.act = Act::Reads;
+            self.cached.add(ino, stores);
+        }
+    }
+
+    /// Removes a request before its reply, which has this many bytes unless it is an error.
+    pub(super) fn dequeue(&mut self, ino: Ino, id: RequestId, bytes: Option<u32>) -> Vec<Action> {
+        let file = self.file(ino);
+        if let Some(at) = file.queue.iter().position(|entry| entry.id == id)
+            && let Entry { act: act @ (Act::AwaitsLock { .. } | Act::Reads), range, .. } =
+                file.queue.remove(at)
+            && let Some(bytes) = bytes
+        {
+            file.pad(range.start + u64::from(bytes)..range.end);
+            // A read past EOF has no transfer, and still leaves a page of zeros.
+            if let Act::AwaitsLock { stores } = act {
+                self.cached.add(ino, stores);
+            }
+        }
+        let next = self.advance(ino);
+        self.tidy(ino);
+        next
+    }
+
+    /// Starts to invalidate the pages under a lock that the mode `kept` does not cover.
+    pub(super) fn recall(&mut self, recall: Recall, kept: Mode) -> Action {
+        let files = self.cached.under(&recall.name, kept);
+        if files.is_empty() {
+            return Action::Invalidated(recall);
+        }
+        self.begin(files, ALL, Some(Action::Invalidated(recall)))
+    }
+
+    /// The lease has expired. Dirty pages cannot be written back now, so they stay unless it is
+    /// lost `for_good`.
+    pub(super) fn lose_lease(&mut self, for_good: bool) -> Option<Action> {
+        let files = self.cached.all(for_good);
+        (!files.is_empty()).then(|| self.begin(files, ALL, None))
+    }
+
+    /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
+    pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
+        let Invalidation { files, range, then, is_due } = self.invalidations.get_mut(&id)?;
+        *is_due = false;
+        let ino = *files.last()?;
+        let may_be_dirty = self.cached.may_be_dirty(ino);
+        let mut attempt = Attempt { ino, may_be_dirty, ranges: vec![range.clone()] };
+        let Some(file) = self.files.get(&ino) else { return Some(attempt) };
+        let waits = |entry: &&Entry| match entry.act {
+            Act::AwaitsLock { .. } => !is_active(Mutant::InvalidationAwaitsBlockedRead),
+            // Without a lease no read completes.
+            Act::Reads => then.is_none(),
+            Act::Writes => false,
+        };
+        let asked = file.queue.iter().filter(waits).map(|entry| entry.range.clone());
+        attempt.ranges = without(range, asked.collect());
+        Some(attempt)
+    }
+
+    /// Whether no attempt has finished this file yet.
+    pub(super) fn is_at(&self, id: InvalidationId, ino: Ino) -> bool {
+        self.invalidations
+            .get(&id)
+            .is_some_and(|invalidation| invalidation.files.last() == Some(&ino))
+    }
+
+    /// An attempt has finished a file. Returns the next step, if it is the first to do so.
+    pub(super) fn finish_attempt(&mut self, id: InvalidationId, ino: Ino) -> Option<Action> {
+        let Invalidation { files, range, then, .. } = self.invalidations.get_mut(&id)?;
+        files.pop_if(|last| *last == ino)?;
+        if then.is_some() {
+            if *range == ALL {
+                self.cached.remove(ino);
+            }
+            if let Some(file) = self.files.get_mut(&ino) {
+                file.padding.take_if(|at| range.start <= at.start && at.end <= range.end);
+            }
+        }
+        self.next_step(id)
+    }
+
+    /// Whether this writes back a copy of pages that were already invalidated.
+    pub(super) fn is_late(&self, op: &Op) -> bool {
+        let Op::Write { ino, at: WriteAt::Mapped(_), .. } = op else { return false };
+        !self.cached.may_be_dirty(*ino)
+    }
+
+    pub(super) fn begin_write_back(&mut self, id: RequestId, ino: Ino) {
+        self.write_backs.insert(id, ino);
+    }
+
+    pub(super) fn end_write_back(&mut self, id: RequestId) {
+        self.write_backs.remove(&id);
+    }
+
+    pub(super) fn is_writing_back(&self, id: RequestId) -> bool {
+        self.write_backs.contains_key(&id)
+    }
+
+    /// The requests in flight with [`Role::WritesBack`] for this file.
+    pub(super) fn write_backs(&self, ino: Ino) -> Vec<RequestId> {
+        self.write_backs.iter().filter(|(_, file)| **file == ino).map(|(id, _)| *id).collect()
+    }
+
+    /// Lets a recall that is blocked at this file go on, if the file has no dirty pages. Its pages
+    /// stay recorded, and are invalidated as soon as possible.
+    pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
+        let recalls = self.invalidations.iter_mut();
+        let mut recalls = recalls.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
+        let found = recalls.find(|(_, at)| at.files.last() == Some(&ino));
+        let Some((&id, recall)) = found.filter(|_| !self.cached.may_be_dirty(ino)) else {
+            return Vec::new();
+        };
+        recall.files.pop();
+        self.next_step(id).into_iter().chain([self.begin(vec![ino], ALL, None)]).collect()
+    }
+
+    /// The next step after an invalidation has finished a file.
+    fn next_step(&mut self, id: InvalidationId) -> Option<Action> {
+        match self.invalidations.get(&id)?.files.is_empty() {
+            true => self.invalidations.remove(&id)?.then,
+            false => Some(Work::InvalidatePages(id).into()),
+        }
+    }
+
+    fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Action>) -> Action {
+        self.invalidations_begun += 1;
+        let id = InvalidationId(self.invalidations_begun);
+        self.invalidations.insert(id, Invalidation { files, range, then, is_due: true });
+        Work::InvalidatePages(id).into()
+    }
+
+    /// Releases the requests that no earlier one in the queue conflicts with.
+    fn advance(&mut self, ino: Ino) -> Vec<Action> {
+        let mut queue = std::mem::take(&mut self.file(ino).queue);
+        let mut next = Vec::new();
+        for at in 0..queue.len() {
+            if queue[at].held.is_none()
+                || queue[..at].iter().any(|other| other.excludes(&queue[at]))
+            {
+                continue;
+            }
+            let Entry { id, act, range, held, .. } = &mut queue[at];
+            let then = held.take().map(|request| Action::Submit(*id, *request));
+            let conflicts = *act == Act::Writes && self.cached.has(ino);
+            if conflicts && !is_active(Mutant::WriteKeepsPages) {
+                next.push(self.begin(vec![ino], range.clone(), then));
+            } else {
+                next.extend(then);
+            }
+        }
+        self.file(ino).queue = queue;
+        next
+    }
+
+    fn file(&mut self, ino: Ino) -> &mut File {
+        self.files.entry(ino).or_insert_with(|| File {
+            padding: self.cached.has(ino).then_some(ALL),
+            ..File::default()
+        })
+    }
+
+    fn tidy(&mut self, ino: Ino) {
+        if self.files.get(&ino).is_some_and(|at| at.handles.is_empty() && at.queue.is_empty()) {
+            self.files.remove(&ino);
+        }
+    }
+}
+
+/// Whether a handle with this access can be mapped writable.
+fn may_store(access: OpenAccess) -> bool {
+    matches!(access, OpenAccess::ReadWrite | OpenAccess::ReadAppend)
+}
+
+fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start < other.end && other.start < one.end
+}
+
+/// The pages that these bytes are in.
+fn whole_pages(at: u64, len: u32) -> Range<u64> {
+    let page = rustix::param::page_size() as u64;
+    let end = at.saturating_add(len.into()).checked_next_multiple_of(page);
+    at - at % page..end.unwrap_or(ALL.end)
+}
+
+/// The parts of a range that are in no hole.
+fn without(range: &Range<u64>, mut holes: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    holes.sort_unstable_by_key(|hole| hole.start);
+    let (mut left, mut from) = (Vec::new(), range.start);
+    for hole in holes {
+        left.push(from..hole.start.min(range.end));
+        from = from.max(hole.end);
+    }
+    left.push(from..range.end);
+    left.retain(|range| !range.is_empty());
+    left
+}

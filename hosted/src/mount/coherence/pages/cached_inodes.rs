@@ -1,0 +1,62 @@
+//! The set of files of which the kernel may have pages, by covering lock.
+
+use crate::mount::coherence::records::{WORD, bit, inodes};
+use outrider_core::format::Ino;
+use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
+use outrider_core::mutant::{Mutant, is_active};
+use std::collections::BTreeMap;
+
+/// One bit for each of [`WORD`] consecutive inodes.
+#[derive(Debug, Default, Clone, Copy)]
+struct Bits {
+    cached: u64,
+    /// Those whose pages were read while the file could be mapped writable.
+    writable: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CachedInodes(BTreeMap<u64, Bits>);
+
+impl CachedInodes {
+    pub(super) fn add(&mut self, ino: Ino, is_writable: bool) {
+        if is_active(Mutant::PagesNotRecorded) {
+            return;
+        }
+        let bits = self.0.entry(ino.0 / WORD).or_default();
+        bits.cached |= bit(ino);
+        if is_writable && !is_active(Mutant::DirtyPagesKept) {
+            bits.writable |= bit(ino);
+        }
+    }
+
+    pub(super) fn remove(&mut self, ino: Ino) {
+        let Some(bits) = self.0.get_mut(&(ino.0 / WORD)) else { return };
+        bits.cached &= !bit(ino);
+        bits.writable &= !bit(ino);
+        if bits.cached == 0 {
+            self.0.remove(&(ino.0 / WORD));
+        }
+    }
+
+    pub(super) fn has(&self, ino: Ino) -> bool {
+        self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.cached & bit(ino) != 0)
+    }
+
+    pub(super) fn may_be_dirty(&self, ino: Ino) -> bool {
+        self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.writable & bit(ino) != 0)
+    }
+
+    /// The files under a lock whose pages the mode `kept` does not cover.
+    pub(super) fn under(&self, name: &LockName, kept: Mode) -> Vec<Ino> {
+        let Scope::Group(first) = name.scope() else { return Vec::new() };
+        let words = self.0.range(first.0 / WORD..first.0 / WORD + GROUP_KEYS / WORD);
+        let beyond = |bits: &Bits| if kept.reads() { bits.writable } else { bits.cached };
+        words.flat_map(|(word, bits)| inodes(*word, beyond(bits))).collect()
+    }
+
+    /// All files, with or without those whose pages may be dirty.
+    pub(super) fn all(&self, with_dirty: bool) -> Vec<Ino> {
+        let meant = |at: &Bits| if with_dirty { at.cached } else { at.cached & !at.writable };
+        self.0.iter().flat_map(|(word, bits)| inodes(*word, meant(bits))).collect()
+    }
+}

@@ -1,0 +1,260 @@
+//! Records of the entries, attributes and ACLs that the kernel may have cached, by covering lock.
+//!
+//! # Invariants
+//!
+//! * A record stays until a recall takes it or its TTL has expired. ACLs have no TTL.
+//! * Attributes and ACLs take one bit for each inode. Entries are bounded: above half of the limit
+//!   they get a short TTL, and at the limit none.
+
+use outrider_core::format::Ino;
+use outrider_core::lock::LockName;
+use outrider_core::lock::client::beliefs::{LATE, Recall};
+use outrider_core::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Entries that are recorded at a time: about 8 MiB.
+const ENTRIES_MAX: usize = 100_000;
+/// The entry TTL above half of that.
+const SHORT_TTL: Duration = Duration::from_millis(500);
+/// Inodes in one word of a bitmap.
+pub(super) const WORD: u64 = u64::BITS as u64;
+
+/// A directory and a name in it.
+pub(super) type Place = (Ino, Box<[u8]>);
+
+/// When a cached entry expires at the latest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Expiry {
+    At(Instant),
+    /// Not known until a rename to this name has finished.
+    AfterRename,
+}
+
+/// The entries and attributes under one lock.
+#[derive(Debug, Default)]
+struct Cached {
+    entries: BTreeMap<Place, Expiry>,
+    /// For each word of inodes: those with attributes, and when the last of these expires.
+    attributes: BTreeMap<u64, (u64, Instant)>,
+}
+
+impl Cached {
+    fn drop_expired(&mut self, now: Instant) {
+        self.entries.retain(|_, expiry| *expiry > Expiry::At(now));
+        self.attributes.retain(|_, (_, expiry)| *expiry > now);
+    }
+
+    fn inodes(&self) -> impl Iterator<Item = Ino> {
+        self.attributes.iter().flat_map(|(word, (bits, _))| inodes(*word, *bits))
+    }
+}
+
+/// The ACLs under one lock.
+#[derive(Debug, Default)]
+struct Acls {
+    words: BTreeMap<u64, u64>,
+    /// The inode that was added last, while only this thread has requested its ACLs.
+    sole_requester: Option<(Ino, u32)>,
+}
+
+impl Acls {
+    fn inodes(&self) -> impl Iterator<Item = Ino> {
+        self.words.iter().flat_map(|(word, bits)| inodes(*word, *bits))
+    }
+}
+
+/// What a recall must invalidate.
+#[derive(Debug)]
+pub(super) struct Taken {
+    pub(super) entries: Vec<Place>,
+    pub(super) inodes: Vec<Ino>,
+}
+
+/// The records of all locks.
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    locks: BTreeMap<LockName, Cached>,
+    acls: BTreeMap<LockName, Acls>,
+    entry_count: usize,
+    /// The sources and targets of renames in flight.
+    renaming: BTreeSet<Place>,
+    longest_ttl: Duration,
+}
+
+impl Records {
+    /// When everything that has been replied so far will have expired.
+    pub(super) fn last_expiry(&self, now: Instant) -> Instant {
+        expiry(now, self.longest_ttl)
+    }
+
+    /// Drops the records whose TTL has expired.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        self.locks.retain(|_, cached| {
+            cached.drop_expired(now);
+            !cached.entries.is_empty() || !cached.attributes.is_empty()
+        });
+        self.entry_count = self.locks.values().map(|cached| cached.entries.len()).sum();
+    }
+
+    /// The TTL, at most `ttl`, for which there is room to record this many more entries.
+    pub(super) fn limit_entry_ttl(&self, count: usize, ttl: Duration) -> Duration {
+        match self.entry_count + count {
+            total if total > ENTRIES_MAX => Duration::ZERO,
+            total if total > ENTRIES_MAX / 2 => ttl.min(SHORT_TTL),
+            _ => ttl,
+        }
+    }
+
+    pub(super) fn add_entry(&mut self, now: Instant, dir: Ino, name: &[u8], ttl: Duration) {
+        if !ttl.is_zero() {
+            self.longest_ttl = self.longest_ttl.max(ttl);
+            self.insert_entry((dir, name.into()), Expiry::At(expiry(now, ttl)));
+        }
+    }
+
+    pub(super) fn add_attributes(&mut self, now: Instant, ino: Ino, ttl: Duration) {
+        if !ttl.is_zero() {
+            self.longest_ttl = self.longest_ttl.max(ttl);
+            let cached = self.locks.entry(LockName::inode(ino)).or_default();
+            let (bits, last) = cached.attributes.entry(ino.0 / WORD).or_insert((0, now));
+            (*bits, *last) = (*bits | bit(ino), expiry(now, ttl).max(*last));
+        }
+    }
+
+    /// A thread has requested an ACL. The kernel also caches that there is none.
+    pub(super) fn add_acl(&mut self, ino: Ino, thread: u32) {
+        let acls = self.acls.entry(LockName::inode(ino)).or_default();
+        let bits = acls.words.entry(ino.0 / WORD).or_default();
+        if *bits & bit(ino) == 0 {
+            acls.sole_requester = (thread != 0).then_some((ino, thread));
+        }
+        acls.sole_requester.take_if(|sole| sole.0 == ino && sole.1 != thread);
+        *bits |= bit(ino);
+    }
+
+    /// A thread has sent GETATTR, before which it drops the inode's ACLs. If no other thread has
+    /// requested them they are gone, and no invalidation need make the kernel discard the reply.
+    pub(super) fn on_getattr(&mut self, ino: Ino, thread: u32) {
+        if let Some(acls) = self.acls.get_mut(&LockName::inode(ino))
+            && acls.sole_requester.take_if(|sole| *sole == (ino, thread)).is_some()
+        {
+            acls.words.entry(ino.0 / WORD).and_modify(|bits| *bits &= !bit(ino));
+        }
+    }
+
+    pub(super) fn has_attributes(&self, ino: Ino) -> bool {
+        let cached = self.locks.get(&LockName::inode(ino));
+        let word = cached.and_then(|cached| cached.attributes.get(&(ino.0 / WORD)));
+        word.is_some_and(|(bits, _)| bits & bit(ino) != 0)
+    }
+
+    pub(super) fn has_entry(&self, place: &Place) -> bool {
+        self.locks.get(&LockName::inode(place.0)).is_some_and(|at| at.entries.contains_key(place))
+    }
+
+    /// All inodes with attributes or ACLs.
+    pub(super) fn inodes(&self) -> Vec<Ino> {
+        let acls = self.acls.values().flat_map(Acls::inodes);
+        self.locks.values().flat_map(Cached::inodes).chain(acls).collect()
+    }
+
+    /// A rename may move an entry here, with its TTL if it `is_cached`.
+    pub(super) fn begin_rename(&mut self, to: &Place, is_cached: bool) {
+        if is_cached && !is_active(Mutant::RenameTargetNotRecorded) {
+            self.insert_entry(to.clone(), Expiry::AfterRename);
+        }
+        self.renaming.insert(to.clone());
+    }
+
+    pub(super) fn end_rename(&mut self, now: Instant, to: &Place) {
+        self.renaming.remove(to);
+        let last = self.last_expiry(now);
+        let cached = self.locks.get_mut(&LockName::inode(to.0));
+        if let Some(expiry @ Expiry::AfterRename) = cached.and_then(|at| at.entries.get_mut(to)) {
+            *expiry = Expiry::At(last);
+        }
+    }
+
+    /// Whether this name is being renamed; without a name, whether any in the directory is.
+    pub(super) fn is_renaming(&self, dir: Ino, name: Option<&[u8]>) -> bool {
+        self.renaming.iter().any(|at| at.0 == dir && name.is_none_or(|name| *at.1 == *name))
+    }
+
+    /// Removes and returns what a recall covers. The first recall of a revoke covers entries and
+    /// attributes. The last, after which no reply follows, covers attributes and ACLs.
+    pub(super) fn take(&mut self, now: Instant, recall: &Recall) -> Taken {
+        let mut cached = self.locks.remove(&recall.name).unwrap_or_default();
+        let mut acls = Acls::default();
+        if !recall.names {
+            acls = self.acls.remove(&recall.name).unwrap_or_default();
+            let entries = std::mem::take(&mut cached.entries);
+            if !entries.is_empty() {
+                self.locks.insert(recall.name, Cached { entries, ..Cached::default() });
+            }
+        }
+        self.entry_count -= cached.entries.len();
+        cached.drop_expired(now);
+        let inodes = cached.inodes().chain(acls.inodes()).collect();
+        Taken { entries: cached.entries.into_keys().collect(), inodes }
+    }
+
+    fn insert_entry(&mut self, place: Place, expiry: Expiry) {
+        let entries = &mut self.locks.entry(LockName::inode(place.0)).or_default().entries;
+        let before = entries.len();
+        entries.entry(place).and_modify(|old| *old = expiry.max(*old)).or_insert(expiry);
+        self.entry_count += entries.len() - before;
+    }
+}
+
+/// When a reply that is written now expires at the latest. The TTL starts when the calling thread
+/// applies the reply, and the kernel rounds it up to clock ticks.
+fn expiry(now: Instant, ttl: Duration) -> Instant {
+    now.plus(ttl.max(LATE) + LATE)
+}
+
+pub(super) fn bit(ino: Ino) -> u64 {
+    1 << (ino.0 % WORD)
+}
+
+pub(super) fn inodes(word: u64, bits: u64) -> impl Iterator<Item = Ino> {
+    (0..WORD).map(move |at| Ino(word * WORD + at)).filter(move |ino| bits & bit(*ino) != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, ENTRIES_MAX, Ino, Instant, LockName, Recall, Records, SHORT_TTL};
+
+    fn recall(names: bool) -> Recall {
+        Recall { name: LockName::inode(Ino(1)), number: 1, names, pages: None }
+    }
+
+    #[test]
+    fn entry_ttl_shrinks_as_the_table_fills_and_no_entry_is_missed() {
+        let (mut records, now, long) = (Records::default(), Instant(1), Duration::from_secs(3));
+        let add = |number: usize| {
+            let ttl = records.limit_entry_ttl(1, long);
+            records.add_entry(now, Ino(1), &number.to_le_bytes(), ttl);
+            ttl
+        };
+        let mut ttls: Vec<_> = (0..ENTRIES_MAX + 9).map(add).collect();
+        ttls.dedup();
+        assert_eq!(ttls, [long, SHORT_TTL, Duration::ZERO]);
+        assert!(records.take(now, &recall(false)).entries.is_empty());
+        assert_eq!(records.take(now.plus(long), &recall(true)).entries.len(), ENTRIES_MAX / 2);
+        assert_eq!(records.limit_entry_ttl(1, long), long);
+    }
+
+    #[test]
+    fn acl_record_ends_only_by_recall_or_by_getattr_of_its_sole_requester() {
+        for (requesters, is_left) in [(&[7, 7][..], false), (&[8], true), (&[7, 8, 7], true)] {
+            let (mut records, later) = (Records::default(), Instant(1 << 60));
+            requesters.iter().for_each(|thread| records.add_acl(Ino(2), *thread));
+            records.on_getattr(Ino(2), 7);
+            records.sweep(later);
+            assert_eq!(records.take(later, &recall(false)).inodes == [Ino(2)], is_left);
+            assert!(records.inodes().is_empty());
+        }
+    }
+}

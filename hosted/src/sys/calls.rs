@@ -1,0 +1,153 @@
+//! Proof that a thread has returned from its last system call on a file system.
+//!
+//! `/proc/TID/syscall` is a consistent snapshot of the call in which a thread is blocked; see
+//! `proc_pid_syscall(5)`. Reading it takes the right to trace the thread.
+//!
+//! # Invariants
+//!
+//! * Anything that is unknown, unreadable or ambiguous proves nothing.
+
+use super::procfs::Process;
+use nix::libc;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+/// Calls that can block, and that neither walk a path nor ask for a file's attributes.
+const UNRELATED: &[libc::c_long] = &[
+    libc::SYS_accept,
+    libc::SYS_accept4,
+    libc::SYS_clock_nanosleep,
+    libc::SYS_clone,
+    libc::SYS_clone3,
+    libc::SYS_epoll_pwait,
+    libc::SYS_epoll_pwait2,
+    libc::SYS_futex,
+    libc::SYS_io_getevents,
+    libc::SYS_msgrcv,
+    libc::SYS_nanosleep,
+    libc::SYS_ppoll,
+    libc::SYS_pselect6,
+    libc::SYS_recvfrom,
+    libc::SYS_recvmmsg,
+    libc::SYS_recvmsg,
+    libc::SYS_restart_syscall,
+    libc::SYS_rt_sigsuspend,
+    libc::SYS_rt_sigtimedwait,
+    libc::SYS_semop,
+    libc::SYS_semtimedop,
+    libc::SYS_wait4,
+    libc::SYS_waitid,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_epoll_wait,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_pause,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_poll,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_select,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_vfork,
+];
+
+/// Calls that are unrelated if their descriptor is a pipe, a socket or a terminal.
+const TRANSFERS: [libc::c_long; 4] =
+    [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev];
+/// How the links of those descriptors begin in `/proc/TID/fd`.
+const STREAMS: [&str; 5] = ["pipe:[", "socket:[", "/dev/pts/", "/dev/tty", "/dev/console"];
+
+/// What a line of `/proc/TID/syscall` shows.
+#[derive(Debug, PartialEq, Eq)]
+enum Call {
+    /// One of [`UNRELATED`], or no call: the thread is stopped or in a page fault.
+    Unrelated,
+    /// One of [`TRANSFERS`], on this descriptor.
+    Transfer(u64),
+    Unknown,
+}
+
+/// Whether this process's pid namespace has no such thread any more.
+#[must_use]
+pub fn has_exited(thread: u32) -> bool {
+    let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);
+    pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+}
+
+/// Whether a thread is a zombie, or is blocked outside any call that walks a path or asks for a
+/// file's attributes. Blocks while its process is in execve(2).
+#[must_use]
+pub fn is_in_unrelated_call(thread: u32) -> bool {
+    let Some(thread) = Process::thread(thread) else { return false };
+    let is_stream = |fd| {
+        let target = thread.descriptor_target(fd).unwrap_or_default();
+        STREAMS
+            .iter()
+            .any(|start| target.as_os_str().as_encoded_bytes().starts_with(start.as_bytes()))
+    };
+    let is_unrelated = match parse(&thread.read("syscall").unwrap_or_default()) {
+        Call::Unrelated => true,
+        Call::Transfer(fd) => is_stream(fd),
+        Call::Unknown => false,
+    };
+    // A thread that dumps core walks a path, and still shows the call that the signal interrupted.
+    thread
+        .status()
+        .is_ok_and(|status| status.is_zombie() || is_unrelated && !status.is_dumping_core())
+}
+
+fn parse(line: &str) -> Call {
+    let mut fields = line.split_ascii_whitespace();
+    let number = fields.next().and_then(|number| number.parse::<libc::c_long>().ok());
+    let hex = |field: &str| u64::from_str_radix(field.strip_prefix("0x")?, 16).ok();
+    let values: Vec<u64> = fields.map(hex).collect::<Option<_>>().unwrap_or_default();
+    let (Some(number), [arguments @ .., stack, counter]) = (number, &values[..]) else {
+        return Call::Unknown;
+    };
+    // Kernel threads and io_uring workers have no program counter, and show a call that they are
+    // not in. 32-bit programs number their calls differently.
+    if *counter == 0 || u32::try_from(stack | counter).is_ok() {
+        return Call::Unknown;
+    }
+    match arguments.first() {
+        Some(fd) if TRANSFERS.contains(&number) => Call::Transfer(*fd),
+        _ if number == -1 || UNRELATED.contains(&number) => Call::Unrelated,
+        _ => Call::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Call, has_exited, is_in_unrelated_call, libc, parse};
+    use std::process::{Command, Stdio};
+    use std::time::Duration;
+
+    #[test]
+    fn only_listed_calls_of_64_bit_programs_are_unrelated() {
+        let call = |number, tail| parse(&format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 {tail}\n"));
+        let user = "0x7ffc85310238 0x7f8e210ff2ad";
+        assert_eq!(call(libc::SYS_wait4, user), Call::Unrelated);
+        assert_eq!(call(libc::SYS_read, user), Call::Transfer(3));
+        assert_eq!(parse(&format!("-1 {user}\n")), Call::Unrelated);
+        for number in [libc::SYS_openat, libc::SYS_statx, libc::SYS_io_uring_enter] {
+            assert_eq!(call(number, user), Call::Unknown);
+        }
+        for tail in ["0x0 0x0", "0xffd01230 0xf7f0a549", "0x7ffc85310238 none"] {
+            assert_eq!(call(libc::SYS_wait4, tail), Call::Unknown);
+        }
+        assert_eq!([parse("running\n"), parse("")], [Call::Unknown, Call::Unknown]);
+    }
+
+    #[test]
+    fn reader_of_a_pipe_and_zombie_are_in_no_related_call() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let pid = child.id();
+        let is_proven_soon = || {
+            let pause = |_: &u32| std::thread::sleep(Duration::from_millis(10));
+            (0..6000).inspect(pause).any(|_| is_in_unrelated_call(pid))
+        };
+        assert!(is_proven_soon() && !has_exited(pid));
+        child.kill().unwrap();
+        assert!(is_proven_soon() && !has_exited(pid));
+        child.wait().unwrap();
+        assert!(has_exited(pid) && !has_exited(0) && !is_in_unrelated_call(0));
+    }
+}

@@ -1,0 +1,264 @@
+//! One host: the FUSE connection between its model kernel and its mount, and the part of the
+//! mount's front end that performs the coherence module's actions.
+
+use super::vfs::Caches;
+use super::{Log, RECALLS, STALLS};
+use crate::kernel::threads::{Moves, until};
+use crate::model::{Done, User};
+use crate::platform::{Call, Platform};
+use crate::rng::Rng;
+use crate::time::{MICRO, MILLI};
+use crate::trace::HostId;
+use outrider_core::client::op::{Caller, Op, OpError, Request, RequestId, Valid};
+use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
+use outrider_hal::Instant;
+use outrider_hosted::fuse::{Caching, Notified};
+use outrider_hosted::mount::coherence::{
+    Action, Coherence, Kernel, Outcome, PagePolicy, Task, Tracked,
+};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The longest stall before a reply is applied: below the delay that the mount allows for.
+const STALL_MAX: Duration = Duration::from_millis(120);
+/// The thread id of the mount's own invalidation threads.
+const MOUNT_THREAD: u32 = 999;
+const POLICY: PagePolicy = PagePolicy { most: Caching::Reads, caches_mutable_files: false };
+
+/// A reply as the kernel gets it.
+pub(super) type Replied = (Result<Done, OpError>, Valid);
+
+/// A request that the mount has read.
+struct InFlight {
+    call: Call,
+    tracked: Tracked,
+    /// Its number in the platform, once it is submitted.
+    submitted: Option<u64>,
+    /// The core's reply, and when the mount gets round to writing it.
+    finished: Option<(Replied, Instant)>,
+}
+
+#[derive(Default)]
+struct Connection {
+    ids: u64,
+    queued: VecDeque<(u64, u32, Call)>,
+    in_flight: BTreeMap<u64, InFlight>,
+    replies: BTreeMap<u64, Replied>,
+    actions: VecDeque<Action>,
+    tasks: Vec<Task>,
+}
+
+pub(super) struct Host {
+    pub(super) id: HostId,
+    pub(super) caches: RefCell<Caches>,
+    pub(super) log: Rc<RefCell<Log>>,
+    pub(super) moves: Moves,
+    /// Threads of which `/proc` would prove that they have left their last call.
+    pub(super) idle: RefCell<BTreeSet<u32>>,
+    coherence: Coherence,
+    connection: RefCell<Connection>,
+    clock: Cell<Instant>,
+    rng: RefCell<Rng>,
+    /// The mount's threads stall too, between the core's reply and writing it.
+    is_mount_slow: bool,
+}
+
+impl Host {
+    pub(super) fn new(
+        id: HostId,
+        is_mount_slow: bool,
+        rng: Rng,
+        log: Rc<RefCell<Log>>,
+        moves: Moves,
+    ) -> Rc<Host> {
+        Rc::new(Host {
+            id,
+            caches: RefCell::default(),
+            log,
+            moves,
+            idle: RefCell::default(),
+            coherence: Coherence::default(),
+            connection: RefCell::default(),
+            clock: Cell::default(),
+            rng: RefCell::new(rng),
+            is_mount_slow,
+        })
+    }
+
+    pub(super) fn set_clock(&self, now: Instant) {
+        self.clock.set(now);
+    }
+
+    /// Sends a request, and waits until its reply is written.
+    pub(super) async fn request(&self, thread: u32, op: Op, data: Vec<u8>) -> Replied {
+        let id = {
+            let connection = &mut *self.connection.borrow_mut();
+            connection.ids += 1;
+            let now = Time { sec: connection.ids.cast_signed(), nsec: self.id.0.into() };
+            let call = Call { user: User::ROOT, now, op, data };
+            connection.queued.push_back((connection.ids, thread, call));
+            connection.ids
+        };
+        until(|| self.connection.borrow_mut().replies.remove(&id)).await
+    }
+
+    /// Sometimes takes a thread that was just woken off the processor.
+    pub(super) async fn preempt(&self) {
+        if let Some(stall) = self.draw_stall() {
+            self.log.borrow_mut().count(STALLS);
+            self.sleep(stall).await;
+        }
+    }
+
+    fn draw_stall(&self) -> Option<Duration> {
+        let rng = &mut *self.rng.borrow_mut();
+        match rng.below(8) {
+            0 => Some(rng.span(MILLI, STALL_MAX)),
+            1 => Some(rng.span(MICRO, 5 * MILLI)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has_work(&self, platform: &Platform) -> bool {
+        let connection = self.connection.borrow();
+        let is_due = |request: &InFlight| match &request.finished {
+            Some((_, at)) => *at <= self.now(),
+            None => request.submitted.is_some_and(|call| platform.has_ended(call)),
+        };
+        !connection.queued.is_empty()
+            || !connection.actions.is_empty()
+            || !platform.recalls.is_empty()
+            || connection.in_flight.values().any(is_due)
+    }
+
+    /// Does the front end's work: replies, recalls, new requests, and what follows from them.
+    pub(super) fn exchange(&self, platform: &mut Platform, now: Instant) {
+        let connection = &mut *self.connection.borrow_mut();
+        self.collect_replies(connection, platform);
+        for recall in platform.recalls.drain(..) {
+            self.log.borrow_mut().count(RECALLS);
+            connection.actions.extend(self.coherence.recall(recall));
+        }
+        self.write_replies(connection);
+        while let Some((id, thread, call)) = connection.queued.pop_front() {
+            let (caller, op) = (Caller::checked(0, 0, thread), call.op.clone());
+            let request = Request { caller, now: call.now, op, lent: None };
+            let tracked = self.coherence.begin(RequestId(id), &request, false);
+            let in_flight = InFlight { call, tracked, submitted: None, finished: None };
+            connection.in_flight.insert(id, in_flight);
+            connection.actions.extend(self.coherence.enqueue(self, RequestId(id), request));
+        }
+        while let Some(action) = connection.actions.pop_front() {
+            match action {
+                Action::Submit(RequestId(id), Request { caller, op, .. }) => {
+                    let request = connection.in_flight.get_mut(&id).expect("it is in flight");
+                    let call = Call { op, ..request.call.clone() };
+                    request.submitted = Some(platform.call_checked(call, caller.pid));
+                }
+                Action::Run(task) => connection.tasks.push(task),
+                Action::RepliesApplied(recall) => platform.mount.heard(now, &recall),
+                Action::Invalidated(recall) => platform.mount.forgotten(now, &recall),
+            }
+        }
+    }
+
+    fn collect_replies(&self, connection: &mut Connection, platform: &mut Platform) {
+        for (id, request) in &mut connection.in_flight {
+            let Some(call) = request.submitted else { continue };
+            let valid = platform.valid(call);
+            let Some(result) = platform.take(call) else { continue };
+            if result.is_ok() {
+                // The real front end learns of the transfer earlier, but also before any recall.
+                self.coherence.begin_transfer(RequestId(*id), &request.tracked);
+            }
+            let stall = self.draw_stall().filter(|_| self.is_mount_slow).unwrap_or_default();
+            request.finished = Some(((result, valid), self.now().plus(stall)));
+        }
+    }
+
+    fn write_replies(&self, connection: &mut Connection) {
+        let is_due = |_: &u64, request: &mut InFlight| {
+            request.finished.as_ref().is_some_and(|(_, at)| *at <= self.now())
+        };
+        for (id, InFlight { tracked, finished, .. }) in connection.in_flight.extract_if(.., is_due)
+        {
+            let ((done, valid), _) = finished.expect("it has finished");
+            let result = done.as_ref().map(|done| done.reply.clone()).map_err(|error| *error);
+            let listing = done.as_ref().map_or(&[][..], |done| &done.data);
+            let outcome = Outcome { result: &result, listing, valid };
+            let write =
+                |valid: &Valid, _| drop(connection.replies.insert(id, (done.clone(), *valid)));
+            let actions =
+                self.coherence.reply(self, POLICY, (RequestId(id), &tracked), outcome, write);
+            connection.actions.extend(actions);
+        }
+    }
+
+    pub(super) fn take_tasks(&self) -> Vec<Task> {
+        std::mem::take(&mut self.connection.borrow_mut().tasks)
+    }
+
+    /// The body of an invalidation thread.
+    pub(super) async fn run_task(self: Rc<Self>, task: Task) {
+        let perform = |action| self.connection.borrow_mut().actions.push_back(action);
+        self.coherence.run(&*self, task, perform).await;
+    }
+
+    /// Whether all that the kernel would use is covered by the mount's locks.
+    pub(super) fn check_caches(&self, platform: &Platform) -> Result<(), String> {
+        let modes = platform.mount.locks().map(|lock| (lock.name, lock.mode)).collect();
+        self.caches.borrow().check(self.now(), &modes)
+    }
+
+    /// The requests in flight.
+    pub(super) fn describe(&self) -> String {
+        let connection = self.connection.borrow();
+        format!("{:?}", connection.in_flight.values().map(|at| &at.call.op).collect::<Vec<_>>())
+    }
+}
+
+impl Kernel for Host {
+    fn now(&self) -> Instant {
+        self.clock.get()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        let end = self.now().plus(duration);
+        until(|| (self.now() >= end).then_some(())).await;
+    }
+
+    fn can_expire_entries(&self) -> bool {
+        true
+    }
+
+    async fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
+        Ok(self.expire(dir, name).await)
+    }
+
+    fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified> {
+        Ok(self.caches.borrow_mut().invalidate(ino))
+    }
+
+    async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
+        let notified = self.invalidate_attributes(ino);
+        self.drop_pages(MOUNT_THREAD, ino, bytes).await;
+        notified
+    }
+
+    fn writes_back_copies(&self) -> bool {
+        false
+    }
+
+    async fn drain_requests(&self) {
+        until(|| self.connection.borrow().queued.is_empty().then_some(())).await;
+    }
+
+    async fn has_left_call(&self, thread: u32) -> bool {
+        self.idle.borrow().contains(&thread)
+    }
+}
