@@ -53,7 +53,7 @@
 //! | ABORT_ERROR | a connection that was aborted is told from one that was unmounted |
 //! | DIRECT_IO_ALLOW_MMAP | shared mappings of files that are opened for direct I/O |
 //! | `default_permissions` | the kernel checks who may do what, before it asks for a name: an error to that question has it unmount what is mounted there |
-//! | POSIX_ACL, if the volume has access control lists | the kernel checks who may do what by them, too. It forgets them with the attributes |
+//! | POSIX_ACL, if the volume has access control lists | the kernel checks who may do what by them, too. It caches them without a TTL |
 //! | POSIX_LOCKS, FLOCK_LOCKS, unless told otherwise | what a program locks is locked on all hosts |
 //! | ALLOW_IDMAP, if asked for | others can mount it again with other owners. The kernel then says who asks only when something is made |
 //! | AUTO_INVAL_DATA, if files are read through pages | each read(2) needs attributes that hold, so it ends with them when the mount has died |

@@ -15,8 +15,8 @@ const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 
 /// What is simulated, each seed twice: the scenario, and how many seeds of it. Those of whole
 /// clusters take a hundred times as long as the others; `cargo xtask nightly` runs hundreds.
-const SMOKE: [(&str, &str); 4] =
-    [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40")];
+const SMOKE: [(&str, &str); 5] =
+    [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40"), ("coherence", "4")];
 
 /// How long each decoder is fed.
 const FUZZ_SECONDS: u64 = 3;
