@@ -303,7 +303,7 @@ mutants! {
     DirtyWithoutBlocks,
     /// A loan that finds no space starts no compaction.
     GarbageKept,
-    /// Short free extents are not lent for runs.
+    /// Short free extents are not used for runs.
     FragmentsUnused,
     /// Speculative preallocation is neither limited nor reclaimed.
     PreallocationKept,

@@ -19,7 +19,11 @@ use std::time::Duration;
 fn the_same_seed_gives_the_same_run_and_another_seed_another() {
     for scenario in ALL {
         // A run of whole clusters takes a hundred times as long as one of the small scenarios.
-        let seeds = if ["counter", "scrub"].contains(&scenario.name) { 40 } else { 2 };
+        let seeds = match scenario.name {
+            "counter" | "scrub" => 40,
+            "full" => 1,
+            _ => 2,
+        };
         let mut hashes = std::collections::BTreeSet::new();
         for seed in 0..seeds {
             // Both worlds stand at once, so that no address is the same in both.

@@ -74,8 +74,8 @@
 //!   run of the level below; when none is left, the level above has its turn.
 //! * Runs that are on top of a merge are not counted any more: they are about to leave their level.
 //! * What is chosen has at most [`LOWERS_MAX`] runs of the level below, and keeps to the
-//!   [`Bounds`]. If the keys of the uppers go on after the last of these runs, what lies there stays
-//!   in its level: the tail.
+//!   [`Bounds`]. If the keys of the uppers go on after the last of these runs, what lies there
+//!   stays in its level: the tail.
 //! * Tombstones are left out when no level below that merged into has a run between the ends of
 //!   the inputs.
 //!

@@ -8,6 +8,7 @@
 use crate::error::Stop;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::lsm::choose::Bounds;
+use crate::mutant::{Mutant, is_active};
 use crate::server::request::Context;
 use crate::store::reserves::{
     LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, data_floor, lend_floor, long_floor,
@@ -62,6 +63,7 @@ impl Room {
     fn is_fragmented(&self) -> bool {
         self.long < data_floor(self.volume_blocks)
             && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
+            && !is_active(Mutant::FragmentsUnused)
     }
 
     fn spare(&self, floor: u64) -> u64 {
