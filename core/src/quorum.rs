@@ -1,158 +1,178 @@
-//! Electing the leader through the shared disk, and nothing but the disk.
+//! Leader election that uses only the shared device.
 //!
-//! Each voter owns one block, its [`Ballot`](crate::format::quorum::Ballot), and writes no other.
-//! A [`Voter`] claims, leads, and lets go by writing it; it learns of the others by reading theirs.
-//! A [`Watcher`] only reads. No voter asks for votes: how many are configured, or run, decides
-//! nothing, so one voter of seven can lead alone.
+//! Each voter owns one quorum block, which holds its [`Ballot`](crate::format::quorum::Ballot), and
+//! writes no other block. A [`Voter`] claims a term, renews its lease and resigns by writing its
+//! block. It learns the state of the other voters by reading all quorum blocks (a *scan*). A
+//! [`Watcher`] only reads. No votes are exchanged and no majority is needed, so one running voter
+//! out of seven can lead. A voter's *owner* is the server that drives it.
 //!
 //! ```text
-//!   claim   CLAIMING r+1, flush | read all: no rival, no life | ELECTED, flush | read the roots
-//!   commit  blocks, flush, root, flush | read all: no later round | answer
+//!   claim   CLAIMING r+1, flush | scan: no rival, no live lease | ELECTED, flush | read the roots
+//!   commit  blocks, flush, root, flush | scan: no later round | acknowledge
 //! ```
 //!
 //! # Invariants
 //!
-//! * No two leaders are elected in one round, so no two have one term, and none shares its pair in
-//!   the ring of roots with another of its round; but for one whose predecessor in the slot is gone
-//!   and whose block was damaged, see below.
-//! * A commit that was answered is in the history read by every leader of a later term.
-//! * As long as clocks show the time that passes, at most one voter at a time may act.
-//! * A leader that renews is deposed only by an owner's word, a configuration, or more mounts that
-//!   reach another voter; never by a voter that starts, rejoins, or stands.
-//! * After the last fault, one voter that runs is enough for a leader to listen again.
+//! * At most one leader is elected per round. No two leaders therefore share a term, or the pair of
+//!   root ring blocks that belongs to their round. The one exception is a voter that finds its
+//!   block corrupt after its predecessor in the slot is dead; see below.
+//! * An acknowledged commit is in the history read by every leader of a later term.
+//! * If clocks account for all elapsed time, [`Voter::may_act`] is true for at most one voter at a
+//!   time.
+//! * A leader that renews its lease is deposed only by its owner, by a newer configuration, or
+//!   because more mounts reach another voter. A voter that starts, rejoins or claims never deposes
+//!   it.
+//! * After the last fault, one running voter is enough for a leader to listen again.
 //!
-//! # What this rests on
+//! # Assumptions
 //!
-//! 1. A write is seen by all readers at the latest when a flush submitted after its completion has
-//!    completed. Until then it may be seen by some, by none, and may be lost.
-//! 2. A read shows what stood on the disk at one moment between its submission and its completion.
-//! 3. One sector is written whole or not at all, and what a ballot says fits into one.
-//! 4. A request that has completed, even with an error, has no effect later. One that has not may
-//!    have its effect at any time, for as long as its host was not booted anew or proven gone.
-//! 5. One writer for each slot; see below.
+//! 1. A write is visible to all readers once a flush submitted after its completion has completed.
+//!    Until then it may be visible to some readers or none, and may be lost.
+//! 2. A read returns the contents of the device at one instant between its submission and its
+//!    completion.
+//! 3. Sector writes are atomic, and a quorum record fits in one sector.
+//! 4. A completed request, even a failed one, has no later effect. A request in flight may take
+//!    effect at any time until its host reboots or is fenced.
+//! 5. Each slot has one writer; see below.
 //!
-//! Time appears nowhere in this list. Clocks decide how long somebody *waits*, and so how long a
-//! leader without a successor may go on answering from memory; they never decide what is durable.
+//! None of these involves time. Clocks determine how long a voter *waits*, and thus how long a
+//! leader without a successor may keep answering from memory. They never determine what is durable.
 //!
-//! # Why a slot has one writer
+//! # One writer per slot
 //!
-//! Its owner holds a lock ([`Exclusion`]) that lets one voter of a slot run at a time, on one boot
-//! of one host at least, and that outlives all its I/O. Against a second host stand the slot's own
-//! block and a watch. A voter that starts goes on only if the block's last writer was stopped in
-//! good order, ran on the same host, or is vouched for (see [`Refusal`]); and before its first
-//! write it watches the block for a lease, in which whoever is in the slot writes twice. After that
-//! write it waits again, and claims only if a reading still shows the block as its own. What is
-//! left is two starts in one slot in the same lease, one of them stopped for long between its last
-//! look and its first write: an operator's mistake and a fault together, noticed with the next
-//! scan.
+//! The owner holds a lock ([`Exclusion`]) that allows one voter per slot at a time, at least within
+//! one boot of one host, and that is not released until all of the voter's I/O has ended. A second
+//! host is kept out by the contents of the slot's block and by an observation period:
 //!
-//! The watch is left out where the first reading shows that it can't see anybody:
+//! * A starting voter proceeds only if the block's last writer shut down cleanly, ran on the same
+//!   host, or was manually fenced by an operator (see [`Refusal`]).
+//! * Before its first write it observes the block for one lease. A voter that is using the slot
+//!   writes twice in that time.
+//! * After its first write it waits again, and claims only if a scan still shows its own record.
 //!
-//! * *The last writer ran in this very boot of this host, and was not stopped in good order.* By
-//!   the lock it is gone, with its I/O and its lease. A voter of another host that is in the slot
-//!   would have written last; one that starts there is refused as long as this stands, unless
-//!   somebody vouches for a voter which its own host may start again. A reboot is told by the
-//!   boot's id, so two hosts of one name (copies of one machine) don't pass for each other.
-//! * *The lock reaches as far as the volume does, and the block is blank, or its last writer was
-//!   stopped.* Then nobody is in the slot, and the lock keeps out whoever else starts. In this case
-//!   there is no second wait either.
+//! One case remains: two voters start in the same slot within one lease, and one of them stalls for
+//! a long time between its last scan and its first write. That takes both an operator error and a
+//! fault, and the next scan detects it.
 //!
-//! A block that says stopped proves nothing without such a lock: two hosts may both have just found
-//! it so. There the watch stays.
+//! The observation period is skipped if the first scan proves that no other voter can be in the
+//! slot:
 //!
-//! # When the own block is damaged
+//! * *The last writer ran in the current boot of this host and did not shut down cleanly.* The lock
+//!   proves that it is dead, and that its I/O and its lease have ended. If a voter on another host
+//!   were in the slot, it would be the last writer. A voter that starts on another host is refused
+//!   while this record is in the block, unless an operator manually fences a voter that its own
+//!   host may restart. Boots are compared by boot id, so two hosts with the same host id (clones of
+//!   one machine) are not confused.
+//! * *The lock covers all users of the volume, and the block is blank or its last writer shut
+//!   down.* The slot is then unused, and the lock excludes any other starting voter. The wait after
+//!   the first write is skipped too.
 //!
-//! A block that can be read and is invalid doesn't tell who wrote it last. Whoever that was may be
-//! stopped on another host, with a write under way that would take a claim made here from the sight
-//! of others; waiting for any time is no proof that it is not. So the voter is refused, unless the
-//! lock reaches as far as the volume, by which nobody else has anything under way, or an operator
-//! vouches for it. Then it watches for the longest lease that a block can speak of, because this
-//! one may have spoken of any: who is in the slot in spite of all heals the block in that time, and
-//! is noticed by the write after that. A reading that was wrong is made good by the next one, with
-//! which the watch begins anew. After the watch the voter writes the block anew, as one that was
-//! never elected, and claims or follows like any other: what claims and leases there are in other
-//! slots, it still sees. Which rounds its slot was elected in it learns from the roots, by
-//! [`Voter::outranked`]. A term without a durable root may come a second time; its first holder is
-//! gone with all its I/O, and nobody was ever admitted in it.
+//! Without such a lock, a block in the `Stopped` state proves nothing, because two hosts may both
+//! have just read it. The observation period then applies.
 //!
-//! # Why an answered commit is not lost
+//! # Recovery from a corrupt own block
 //!
-//! Say that a slot *stands* for round `r` from the moment its claim is durable. It stands for `r`
-//! or a later round for ever, unless it withdraws without having been elected: a resignation, a
-//! stop and a successor in the slot keep the last term held.
+//! A block that is readable but invalid does not identify its last writer. That writer may be
+//! paused on another host with a write in flight, which would overwrite a claim made here and hide
+//! it from the other voters. No timeout can rule this out. The voter is therefore refused, unless
+//! the lock covers all users of the volume (so no other writer has I/O in flight) or an operator
+//! confirms that the last writer is dead.
 //!
-//! **Two candidates of one round.** Each makes its claim durable before it begins to read. Whoever
-//! made it durable last reads the other's, or a later state of that slot, and withdraws. So at most
-//! one of them is elected.
+//! The voter then observes the block for the longest lease that a block can specify, because the
+//! corrupt block's lease is unknown. If the slot is in use after all, its voter repairs the block
+//! in that time and is detected by its next write. If the corruption was a bad read, the next scan
+//! corrects it and restarts the observation period.
+//!
+//! After the observation period the voter rewrites the block as if it had never been elected, and
+//! claims or follows as usual. It still sees the claims and leases in the other slots. It learns
+//! from the roots, through [`Voter::outranked`], in which rounds its slot was elected. A term
+//! without a durable root may be reused. That is safe because its first holder is dead, has no I/O
+//! in flight, and never admitted a client in that term.
+//!
+//! # Why an acknowledged commit is not lost
+//!
+//! A slot *announces* round `r` from the moment its claim is durable. It announces `r` or a later
+//! round forever, unless it withdraws without having been elected: a resignation, a shutdown and a
+//! successor in the slot all preserve the last term held.
+//!
+//! **Two candidates in one round.** Each makes its claim durable before it starts to scan. The
+//! candidate whose claim became durable last reads the other's claim, or a later state of that
+//! slot, and withdraws. So at most one of them is elected.
 //!
 //! **Two leaders, L of round `l` and its successor S of a later round `s`.** L commits: its root is
-//! durable at time `A`, and after `A` it begins to read S's block, at some moment `B`. S's claim is
-//! durable at time `C`, and after `C` it begins to read the roots.
-//! * `B` after `C`: L sees a slot that stands for a round later than its own, and answers nothing.
-//!   Its root may be read by S or not; both are right for a commit that nobody was told of.
-//! * `B` before `C`: then `A < B < C`, so S reads L's root, and what S commits is made from it.
+//! durable at time `A`, and after `A` it starts a read of S's block, which samples the block at
+//! time `B`. S's claim is durable at time `C`, and after `C` it starts to read the roots.
+//! * `B` after `C`: L sees a slot that announces a round later than its own, and does not
+//!   acknowledge the commit. S may or may not read L's root. Both are correct for an unacknowledged
+//!   commit.
+//! * `B` before `C`: then `A < B < C`, so S reads L's root and bases its own commits on it.
 //!
-//! **A stop anywhere** only moves these moments. L stopped ...
-//! * before its root is submitted, or the root being in flight: it lands in L's own pair of the
-//!   ring, whenever that is, with L's term; readers prefer S's. `A` is then late, hence `B` after
-//!   `C`: unanswered.
-//! * between the root's flush and the reading, or with reads in flight: each block is read at one
-//!   moment `B` after `A`, and the argument holds for that moment. L may have seen S's block before
-//!   `C` and be stopped after that: the answer is late, and still right.
-//! * with a renewal in flight: it lands in L's own block, which says what it always said: `l < s`.
-//! * with its lease believed valid because its clock stood still: it goes on, until the next
-//!   reading for a commit or the next scan shows S. It answers no commit meanwhile, but may answer
-//!   from memory; that is what a second clock, or a witness beside the node, is for.
+//! **A pause at any point** only shifts these times. If L is paused:
+//! * before it submits its root, or with the root in flight: the root eventually lands in L's own
+//!   pair of the ring with L's term, and readers prefer S's root. `A` is late, so `B` is after `C`
+//!   and the commit is not acknowledged.
+//! * between the root's flush and the scan, or with reads in flight: each block is sampled at some
+//!   time `B` after `A`, and the argument holds for that time. L may read S's block before `C` and
+//!   be paused afterwards. The acknowledgement is then late but correct.
+//! * with a renewal in flight: it lands in L's own block, which still announces `l < s`.
+//! * while its clock is stopped, so that its lease appears valid: L continues until its next scan,
+//!   periodic or for a commit, shows S. It acknowledges no commit in the meantime, but may answer
+//!   from memory. A second clock, or a watchdog process, guards against that.
 //!
-//! S stopped ...
-//! * with its claim in flight: the claim is not durable, S has read nothing that counts.
-//! * between claim and ELECTED: others see a claim without a sign of life and wait it out, as they
-//!   would a lease. S does nothing with it after a lease from the claim's submission.
-//! * with ELECTED in flight: its owner has not been told, and is told nothing once a lease from the
-//!   submission has passed.
-//! * after that, S is an L.
+//! If S is paused:
+//! * with its claim in flight: the claim is not durable, and S relies on nothing it has read so
+//!   far.
+//! * between its claim and ELECTED: the other voters see a claim that does not change, and wait for
+//!   it to expire like a lease. S abandons the claim one lease after submitting it.
+//! * with ELECTED in flight: its owner has not been notified, and will not be once a lease has
+//!   passed since the submission.
+//! * any later: the cases for L apply.
 //!
-//! # Why two leases don't overlap
+//! # Why leases do not overlap
 //!
-//! A voter claims when no other slot that claims or leads shows a sign of life, and takes office
-//! only if a reading after its own claim finds the same. A slot shows none when it was read
-//! unchanged from the completion of one read to the beginning of another, a whole
-//! [`Timing::observe_ms`] later. What was seen first had been submitted before that, so its lease,
-//! which counts from the submission, is over, as far as the two clocks' rates are within
-//! [`DRIFT_PERCENT`]. A newer renewal had not landed by then; when it completes, its sender finds
-//! its lease over, and a term whose lease was over once does not come back. A claim counts as the
-//! first renewal, ELECTED as the second.
+//! A voter claims when no other claiming or leading slot is live, and becomes leader only if a scan
+//! after its own claim finds the same. A slot is not live if it was unchanged from the completion
+//! of one read to the start of another at least [`Timing::observe_ms`] later. The record returned
+//! by the first read was submitted before that interval. Its lease counts from the submission, so
+//! it has expired, provided that both clock rates are within [`DRIFT_PERCENT`]. No newer renewal
+//! had landed by then. If one completes later, its sender finds that its lease has expired, and a
+//! term never resumes after its lease has expired. The claim counts as the first renewal and
+//! ELECTED as the second.
 //!
-//! Two that claim at the same time see each other, withdraw both, and come back after pauses drawn
-//! at random from a range that doubles. To meet less often, a voter also holds back before it
-//! claims for the first time, the longer the more voters that write come before it in the order of
-//! slots, unless all other configured slots are blank or stopped: nobody is there to meet.
+//! Two voters that claim at the same time see each other, both withdraw, and retry after a
+//! randomized exponential backoff. To make collisions rare, a voter also delays its first claim in
+//! proportion to the number of live voters in lower slots. There is no delay if all other
+//! configured slots are blank or stopped.
 //!
-//! When somebody has lost the leader ([`Voter::watch_closely`]), a voter that follows reads more
-//! often for a moment. It believes nobody but the blocks: of a leader that was killed it sees the
-//! last renewal soon, and so waits little longer than it must; of one that has let go it sees that.
+//! When a client has lost its connection to the leader ([`Voter::watch_closely`]), a follower
+//! briefly scans more often. It still trusts only the blocks. If the leader was killed, the
+//! follower sees the last renewal early and waits little longer than necessary. If the leader
+//! resigned, the follower sees that early.
 //!
-//! The lease of an earlier voter in the *own* slot needs no wait: it is gone (5), and so is its
-//! lease. Where no other slot claims or leads there is no lease to wait for at all.
+//! There is no need to wait for the lease of an earlier voter in the *own* slot: that voter is dead
+//! (assumption 5), and its lease ended with it. If no other slot claims or leads, there is no lease
+//! to wait for at all.
 //!
-//! # What can't be read
+//! # Unreadable and corrupt blocks
 //!
-//! A block that is invalid or can't be read says nothing: nobody can tell whether its voter claims.
-//! Torn writes don't make a block invalid (3), so this is damage. While a *configured* voter's
-//! block is so, no voter is elected and no commit is answered; its voter heals it with its next
-//! write, and an operator can configure the voter out, which vouches that it is gone. Of a slot
-//! that is not configured a valid block counts like any other, and only what can't be read is left
-//! out, or takes long to be: nobody would heal it, and a claim has to outlive the reading. But
-//! where somebody was seen in such a slot who has not stopped, the reading waits until the device
-//! has answered. A newer configuration in any block ends the term of a leader that goes by an older
-//! one. Retries come after pauses that double.
+//! An invalid or unreadable block does not show whether its voter has a claim. A torn write cannot
+//! make a block invalid (assumption 3), so an invalid block is corrupt. While a *configured*
+//! voter's block is in either condition, no voter is elected and no commit is acknowledged. The
+//! block's voter repairs it with its next write. Alternatively an operator can remove the voter
+//! from the configuration, which asserts that it is dead.
 //!
-//! A leader whose device denies it these readings for longer than such a pause, while its renewals
-//! get through, lets go: it can answer no commit, and keeps whoever can from office. One that reads
-//! damage stays, because all others read the same.
+//! In an unconfigured slot, a valid block counts like any other. A block that is unreadable or slow
+//! to read is ignored there, because no voter would repair it and a scan must finish before the
+//! claim expires. However, if the slot was last seen with a voter that had not shut down, the scan
+//! waits until the device responds. A newer configuration in any block ends the term of a leader
+//! that uses an older one. Retries use exponential backoff.
 //!
-//! What this module deliberately doesn't know: roots, connections, what a leader does, and who is
-//! right. It never imports `block`, `btree`, `net` or `lock`.
+//! A leader steps down if its scans fail for longer than the maximum backoff while its renewals
+//! succeed: it cannot acknowledge commits, and it blocks the election of a voter that could. A
+//! leader that reads a corrupt block stays, because every other voter would read the same.
+//!
+//! This module does not access roots or connections, and never imports `block`, `btree`, `net` or
+//! `lock`.
 
 mod scan;
 mod timing;

@@ -1,20 +1,18 @@
-//! Reading all voters' blocks, and remembering since when each has not changed.
+//! Scans of the quorum blocks, and tracking of how long each block has been unchanged.
 //!
 //! # Invariants
 //!
-//! * A scan reads all [`SLOTS`] blocks, configured or not, each once. All its reads are submitted
-//!   after it began.
-//! * It is over when all of them have been read or failed, but for slots that are not configured:
-//!   nobody ever writes these anew, so one of them that takes long to fail would hold up every scan
-//!   there is. It waits for them only so long, and then counts them as unreadable. One in which
-//!   somebody was seen that has not stopped is waited for like a configured one.
-//! * A read that comes back after its scan is taken note of as if the slot had changed just then.
-//!   Until it is back, the slot is not read again.
-//! * What a slot was seen to say counts as unchanged from the *completion* of the first read that
-//!   showed it, to the *start* of the last scan that still did. Both ends err on the safe side.
-//! * A block that could not be read proves nothing: it neither changed, nor did it stay.
-//!
-//! What this module deliberately doesn't know: what follows from what it saw.
+//! * A scan reads each of the [`SLOTS`] blocks once, configured or not. All of its reads are
+//!   submitted after `began`.
+//! * A scan ends when all its reads have completed or failed. Reads of unconfigured slots time out
+//!   after `timeout` and count as unreadable: these blocks are never rewritten, so one that is slow
+//!   to fail would delay every scan. An unconfigured slot last seen with a voter that had not shut
+//!   down is awaited like a configured one.
+//! * A read that completes after its scan has ended counts as a change of the slot at that time. A
+//!   slot is not read again while a read of it is in flight.
+//! * A slot counts as unchanged from the *completion* of the first read that returned its contents
+//!   to the *start* of the last scan that still did. Both ends are conservative.
+//! * A failed read is evidence neither that a block changed nor that it did not.
 
 use super::Slots;
 use super::timing::Timing;
@@ -26,24 +24,24 @@ use crate::format::quorum::{Ballot, Incarnation, LEASE_MS_MAX, SLOTS, Slot, Stat
 use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 
-/// What was last seen of a slot.
+/// The result of the last read of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sight {
-    /// It has not been read yet.
+    /// The slot has not been read yet.
     Unread,
-    /// No voter has used it yet.
+    /// No voter has used the slot yet.
     Blank,
-    /// This is what its voter says.
+    /// The slot holds this valid record.
     Valid(Ballot),
-    /// What stands there is not a quorum block of this volume and slot. Not a torn write: see
-    /// [`crate::format::quorum`].
+    /// The block is not a valid quorum block of this volume and slot. A torn write cannot cause
+    /// this: see [`crate::format::quorum`].
     Invalid(Corruption),
-    /// The device failed to read it, or has taken too long.
+    /// The read failed or timed out.
     Unreadable(IoError),
 }
 
 impl Sight {
-    /// What the slot's voter says, if anything.
+    /// Returns the slot's record, if it has a valid one.
     #[must_use]
     pub fn ballot(&self) -> Option<&Ballot> {
         match self {
@@ -52,7 +50,7 @@ impl Sight {
         }
     }
 
-    /// Whether it is known what the slot's voter says, if only that there is none.
+    /// Returns true if the slot's state is known: it is blank or holds a valid record.
     #[must_use]
     pub fn is_certain(&self) -> bool {
         match self {
@@ -62,9 +60,9 @@ impl Sight {
     }
 }
 
-/// Tells two versions of a block apart.
+/// Identifies one version of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Print {
+enum Fingerprint {
     Blank,
     Version(u64, Incarnation),
     Checksum(u32),
@@ -73,11 +71,12 @@ enum Print {
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     sight: Sight,
-    /// What the last successful read showed, and when the first one that showed it completed.
-    print: Option<(Print, Instant)>,
+    /// The fingerprint from the last successful read, and the completion time of the first read
+    /// that returned it.
+    fingerprint: Option<(Fingerprint, Instant)>,
 }
 
-/// The memory of a scan: one block for each slot.
+/// The buffers of a scan: one block per slot.
 pub(super) struct ScanBlocks<'m>([Option<&'m mut Block>; SLOTS]);
 
 impl<'m> ScanBlocks<'m> {
@@ -87,27 +86,27 @@ impl<'m> ScanBlocks<'m> {
     }
 }
 
-/// Reads of all voters' blocks, at most one for each slot in flight.
+/// A reader of all quorum blocks, with at most one read in flight per slot.
 pub(super) struct Scan<'m> {
     volume: Volume,
     base: BlockNo,
-    /// The slots that are configured.
+    /// The configured slots.
     voters: Slots,
-    /// How long the others are waited for.
-    patience: Duration,
+    /// Timeout for reads of unconfigured slots.
+    timeout: Duration,
     tag_base: u64,
-    /// Those of slots that are not being read.
+    /// The buffer of each slot; `None` while its read is in flight.
     blocks: [Option<&'m mut Block>; SLOTS],
     seen: [Seen; SLOTS],
-    /// Slots that the scan has still to hear of.
+    /// Slots whose result the current scan still needs.
     left: Slots,
-    /// Number of the last scan that began; 0 before the first.
+    /// Number of the last scan started; 0 before the first.
     number: u64,
     began: Instant,
 }
 
 impl<'m> Scan<'m> {
-    /// The tags of its requests are `tag_base` and the [`SLOTS`]` - 1` numbers after it.
+    /// Creates a scanner whose requests use the [`SLOTS`] tags starting at `tag_base`.
     pub(super) fn new(
         volume: Volume,
         base: BlockNo,
@@ -120,32 +119,32 @@ impl<'m> Scan<'m> {
             volume,
             base,
             voters,
-            patience: timing.patience(),
+            timeout: timing.scan_timeout(),
             tag_base,
             blocks: blocks.0,
-            seen: [Seen { sight: Sight::Unread, print: None }; SLOTS],
+            seen: [Seen { sight: Sight::Unread, fingerprint: None }; SLOTS],
             left: Slots::NONE,
             number: 0,
             began: Instant::default(),
         }
     }
 
-    /// Whether no scan is under way.
+    /// Returns true if no scan is in progress.
     pub(super) fn is_idle(&self) -> bool {
         self.left == Slots::NONE
     }
 
-    /// Whether no read is in flight, not even one of a scan that is over.
+    /// Returns true if no read is in flight, including reads of scans that have ended.
     pub(super) fn is_quiescent(&self) -> bool {
         self.is_idle() && self.blocks.iter().all(Option::is_some)
     }
 
-    /// Number of the last scan that began; 0 before the first.
+    /// Returns the number of the last scan started; 0 before the first.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// When the last scan began.
+    /// Returns the start time of the last scan.
     pub(super) fn began(&self) -> Instant {
         self.began
     }
@@ -155,7 +154,7 @@ impl<'m> Scan<'m> {
     }
 
     pub(super) fn begin(&mut self, now: Instant) {
-        assert!(self.is_idle(), "one scan at a time");
+        assert!(self.is_idle(), "a scan is already in progress");
         let returned = Slot::ALL.into_iter().filter(|slot| self.blocks[slot.index()].is_some());
         self.left = returned.fold(Slots::NONE, Slots::with);
         self.number += 1;
@@ -172,31 +171,30 @@ impl<'m> Scan<'m> {
         Some(BlockRequest { tag, op: BlockOp::Read(blkno, block) })
     }
 
-    /// Takes a read's completion; the answer is whether the scan is over by it.
+    /// Handles a read completion. Returns true if it ends the scan.
     pub(super) fn handle_completion(&mut self, now: Instant, done: Completion<'m>) -> bool {
         let BlockOp::Read(_, block) = done.op else {
-            unreachable!("tags of reads come back with reads");
+            unreachable!("a read tag completed with another operation");
         };
         let slot = Slot::ALL[(done.tag.0 - self.tag_base) as usize];
         let is_late = !self.left.contains(slot);
         self.left = self.left.without(slot);
-        let (sight, print) = match done.result {
-            Ok(()) => self.look(block, slot),
+        let (sight, fingerprint) = match done.result {
+            Ok(()) => self.classify(block, slot),
             Err(error) => (Sight::Unreadable(error), None),
         };
         let seen = &mut self.seen[slot.index()];
         seen.sight = sight;
-        if let Some(print) = print
-            && (is_late || seen.print.is_none_or(|(old, _)| old != print))
+        if let Some(fingerprint) = fingerprint
+            && (is_late || seen.fingerprint.is_none_or(|(old, _)| old != fingerprint))
         {
-            seen.print = Some((print, now));
+            seen.fingerprint = Some((fingerprint, now));
         }
         self.blocks[slot.index()] = Some(block);
         !is_late && (self.is_idle() || self.expire(now))
     }
 
-    /// When the scan is over although reads are in flight, if it waits only for slots that it need
-    /// not wait for.
+    /// Returns the time at which the scan times out, if only reads that may time out remain.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let is_awaited = |slot: &Slot| {
             let seen = self.sight(*slot).ballot();
@@ -204,10 +202,10 @@ impl<'m> Scan<'m> {
             self.left.contains(*slot) && (self.voters.contains(*slot) || is_used)
         };
         let is_over = self.is_idle() || Slot::ALL.iter().any(is_awaited);
-        (!is_over).then(|| self.began.plus(self.patience))
+        (!is_over).then(|| self.began.plus(self.timeout))
     }
 
-    /// Ends the scan if it has waited long enough; the answer is whether it did.
+    /// Ends the scan if it has timed out. Returns true if it did.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let is_due = self.deadline().is_some_and(|at| at <= now);
         if is_due {
@@ -219,40 +217,42 @@ impl<'m> Scan<'m> {
         is_due
     }
 
-    fn look(&self, block: &Block, slot: Slot) -> (Sight, Option<Print>) {
+    fn classify(&self, block: &Block, slot: Slot) -> (Sight, Option<Fingerprint>) {
         match parse(block, &self.volume, self.base, slot) {
-            Ok(None) => (Sight::Blank, Some(Print::Blank)),
+            Ok(None) => (Sight::Blank, Some(Fingerprint::Blank)),
             Ok(Some(ballot)) => {
-                (Sight::Valid(ballot), Some(Print::Version(ballot.seq, ballot.incarnation)))
+                (Sight::Valid(ballot), Some(Fingerprint::Version(ballot.seq, ballot.incarnation)))
             }
-            Err(what) => (Sight::Invalid(what), Some(Print::Checksum(crc32c(&block.0)))),
+            Err(what) => (Sight::Invalid(what), Some(Fingerprint::Checksum(crc32c(&block.0)))),
         }
     }
 
-    /// When what the slot shows now was first seen, if it could ever be read.
+    /// Returns the time at which the slot's current contents were first seen, or `None` if no read
+    /// of it has succeeded.
     pub(super) fn unchanged_since(&self, slot: Slot) -> Option<Instant> {
-        self.seen[slot.index()].print.map(|(_, since)| since)
+        self.seen[slot.index()].fingerprint.map(|(_, since)| since)
     }
 
-    /// Starts to watch the slot anew, as if it had changed just now.
-    pub(super) fn forget(&mut self, slot: Slot, now: Instant) {
-        if let Some((_, since)) = &mut self.seen[slot.index()].print {
+    /// Restarts the observation of the slot, as if it had changed at `now`.
+    pub(super) fn restart_observation(&mut self, slot: Slot, now: Instant) {
+        if let Some((_, since)) = &mut self.seen[slot.index()].fingerprint {
             *since = now;
         }
     }
 
-    /// When a scan must begin to find the slot unchanged for a whole lease of its voter.
+    /// Returns the earliest start time of a scan that can prove the slot unchanged for a full lease
+    /// of its voter.
     pub(super) fn quiet_at(&self, slot: Slot, timing: &Timing) -> Option<Instant> {
         let lease_ms = match self.sight(slot) {
             Sight::Valid(ballot) => ballot.lease_ms,
-            // It may have said anything.
+            // The lease in a corrupt block is unknown.
             Sight::Invalid(_) => LEASE_MS_MAX,
             Sight::Unread | Sight::Blank | Sight::Unreadable(_) => 0,
         };
         Some(self.unchanged_since(slot)?.plus(timing.window(lease_ms)))
     }
 
-    /// Whether the last scan found the slot as it had been for a whole lease of its voter.
+    /// Returns true if the last scan found the slot unchanged for a full lease of its voter.
     pub(super) fn is_quiet(&self, slot: Slot, timing: &Timing) -> bool {
         let readable = match self.sight(slot) {
             Sight::Blank | Sight::Valid(_) | Sight::Invalid(_) => true,

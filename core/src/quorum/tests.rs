@@ -1,4 +1,5 @@
-//! A small cluster of voters over one simulated disk: stories, and random schedules.
+//! Tests of a small cluster of voters on one simulated disk: scripted scenarios and random
+//! schedules.
 
 extern crate std;
 

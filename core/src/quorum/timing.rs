@@ -1,69 +1,72 @@
-//! The election's constants, and the inequalities between them.
+//! Election timing parameters and the constraints between them.
 //!
-//! What this module deliberately doesn't know: anything safety rests on. A wrong constant costs
-//! availability, or lets a paused leader answer from memory for longer; it can't lose a commit.
+//! Durability does not depend on these values. A wrong value reduces availability, or lets a paused
+//! leader answer from memory for longer, but cannot lose a commit.
 
 use crate::format::quorum::{LEASE_MS_MAX, SLOTS};
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How much faster or slower than true time a node's clock may run, in percent.
+/// Maximum rate error of a node's clock, fast or slow, in percent.
 pub const DRIFT_PERCENT: u32 = 5;
 
-/// How often the pause between readings doubles before it is as long as after a failure.
-pub(super) const CLOSE: u32 = 3;
+/// Number of times the fast poll interval doubles before it reaches `retry_ms`.
+pub(super) const FAST_POLL_DOUBLINGS: u32 = 3;
 
-/// How long things take. All of a volume's voters should use the same.
+/// Election timing parameters. All voters of a volume should use the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// A leader may act for this long from the submission of a renewal that became durable.
+    /// Lease duration, counted from the submission of a renewal that became durable.
     pub lease_ms: u32,
-    /// A leader submits a renewal this long after the one before.
+    /// Interval between a leader's renewals.
     pub renew_ms: u32,
-    /// A leader's block unchanged for this long, on the observer's clock, proves its lease over.
+    /// Time for which a leader's block must stay unchanged, on the observer's clock, to prove that
+    /// its lease has expired.
     pub observe_ms: u32,
-    /// A voter that doesn't lead reads all voters' blocks this often; a leader once per lease.
+    /// Interval between a follower's scans. A leader scans once per lease.
     pub scan_ms: u32,
-    /// A voter that doesn't lead writes its own block this often.
+    /// Interval between a follower's writes of its own block.
     pub heartbeat_ms: u32,
-    /// The pause after a first failure. Doubles with each further one.
+    /// Backoff after the first failure. Doubles with each further failure.
     pub retry_ms: u32,
-    /// The longest pause after failures.
+    /// Maximum backoff.
     pub retry_max_ms: u32,
 }
 
-/// The inequality that does not hold. One variant for each, in the order they are checked.
+/// A violated timing constraint. The variants are in the order of the checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimingError {
-    /// A duration is zero: something would spin.
+    /// A duration is zero, which would cause a busy loop.
     Zero,
-    /// The lease is longer than a block may say, so others would refuse the block.
+    /// The lease exceeds the maximum that a quorum block may specify, so other voters would reject
+    /// the block.
     Lease,
-    /// Three renewals don't fit into a lease, so that one lost write would end a term.
+    /// A lease is shorter than three renewal intervals, so one lost write would end a term.
     Renew,
-    /// An observer whose clock is fast would end the wait for a leader whose clock is slow early.
+    /// An observer with a fast clock could stop waiting before the lease of a leader with a slow
+    /// clock has expired.
     Observe,
-    /// A voter would look for a new leader less often than once per lease.
+    /// A follower would scan less often than once per lease.
     Scan,
-    /// A voter would not be seen to write twice while another watches its slot, so that one lost
-    /// write would make a used slot look free.
+    /// A voter would write less than twice while another observes its slot, so one lost write would
+    /// make a used slot appear free.
     Heartbeat,
-    /// A leader that failed to read would not try again before its next renewal, or pauses would
-    /// not grow.
+    /// A leader would not retry a failed read before its next renewal, or the maximum backoff is
+    /// less than the initial one.
     Retry,
 }
 
 impl Timing {
-    /// For real devices: a killed leader is replaced within [`failover_ms`](Self::failover_ms),
-    /// 2 s and a few transfers.
+    /// Timing for real devices: a killed leader is replaced within
+    /// [`failover_ms`](Self::failover_ms), which is 2 s, plus a few I/Os.
     pub const NORMAL: Timing = Timing::of_lease(1000);
 
-    /// For tests on a quick device: five times as fast, at five times the transfers. A node that is
-    /// not scheduled for 150 ms loses its lease, so a loaded machine may see needless failovers.
+    /// Timing for tests on a fast device: five times as fast, with five times the I/O. A node that
+    /// is not scheduled for 150 ms loses its lease, so a loaded machine may see spurious failovers.
     pub const FAST: Timing = Timing::of_lease(200);
 
-    /// What goes with a lease of this length, as the super block names it: everything is in
-    /// proportion. Does not hold for a lease of less than 20 ms, or of more than a block may say.
+    /// Derives all parameters proportionally from the lease in the super block. The result is
+    /// invalid for a lease below 20 ms or above the maximum that a quorum block may specify.
     #[must_use]
     pub const fn of_lease(lease_ms: u32) -> Timing {
         Timing {
@@ -77,7 +80,7 @@ impl Timing {
         }
     }
 
-    /// Checks what must hold between the constants.
+    /// Checks the constraints between the parameters.
     pub const fn validate(&self) -> Result<(), TimingError> {
         let Timing { lease_ms, renew_ms, observe_ms, scan_ms, heartbeat_ms, .. } = *self;
         let shortest = [lease_ms, renew_ms, observe_ms, scan_ms, heartbeat_ms, self.retry_ms];
@@ -94,7 +97,7 @@ impl Timing {
         if renew_ms as u64 * 3 > lease_ms as u64 {
             return Err(TimingError::Renew);
         }
-        // In true time a lease lasts at most lease / (1 - drift), a wait at least
+        // In real time a lease lasts at most lease / (1 - drift), and an observation at least
         // observe / (1 + drift).
         let wait = observe_ms as u64 * (100 - DRIFT_PERCENT) as u64;
         if wait < lease_ms as u64 * (100 + DRIFT_PERCENT) as u64 {
@@ -112,30 +115,33 @@ impl Timing {
         Ok(())
     }
 
-    /// The longest time from a leader's last renewal until a healthy voter submits its claim: it
-    /// sees that renewal only with its next scan, watches it, and holds back for the longest
-    /// jitter. A voter that fewer mounts reach than another holds back for another `observe_ms`.
+    /// Returns the maximum time from a leader's last renewal until a healthy voter submits its
+    /// claim. The voter sees the renewal at its next scan, observes it, and then waits for the
+    /// maximum claim delay. A voter reached by fewer mounts than another waits an additional
+    /// `observe_ms`.
     #[must_use]
     pub const fn failover_ms(&self) -> u32 {
         self.scan_ms + self.observe_ms + self.renew_ms
     }
 
-    /// A mount that has lost the leader knocks at each voter this often.
+    /// Returns the interval at which a mount that has lost the leader sends a reachability probe to
+    /// each voter.
     #[must_use]
     pub const fn knock(&self) -> Duration {
         Duration::from_millis(self.lease_ms as u64)
     }
 
-    /// A knock counts for this long: one that is lost, or late, changes nothing.
+    /// Returns the TTL of a reachability probe. It is long enough that one lost or late probe has
+    /// no effect.
     #[must_use]
     pub const fn knock_lifetime(&self) -> Duration {
         Duration::from_millis(self.lease_ms as u64 * 3)
     }
 
-    /// Block requests per second of a voter in an otherwise idle cluster, rounded up: reads of all
-    /// [`SLOTS`] blocks; a look of three reads, its own write, and a flush. The reads of one
-    /// scan stand at consecutive addresses and are submitted together, so a platform may merge them
-    /// into one.
+    /// Returns the block requests per second of a voter in an idle cluster, rounded up. Each scan
+    /// reads all [`SLOTS`] blocks. Each write of the own block takes a device check of three reads,
+    /// the write, and a flush. The reads of a scan are contiguous and submitted together, so a
+    /// platform may merge them into one.
     #[must_use]
     pub const fn idle_requests_per_second(&self, leading: bool) -> u32 {
         let (scan_ms, write_ms) = if leading {
@@ -150,15 +156,15 @@ impl Timing {
         ms(self.lease_ms)
     }
 
-    /// A leader lets go that has been denied a reading of the blocks for this long. More than the
-    /// longest pause between attempts.
-    pub(super) fn blind(&self) -> Duration {
+    /// Returns how long a leader's scans may fail before it steps down. Exceeds the maximum
+    /// backoff.
+    pub(super) fn scan_failure_timeout(&self) -> Duration {
         self.lease() + ms(self.retry_max_ms.max(self.lease_ms))
     }
 
-    /// A scan waits this long for slots that are not configured. Far less than a claim lasts, which
-    /// has to outlive a scan; and far more than a read takes.
-    pub(super) fn patience(&self) -> Duration {
+    /// Returns the timeout for reads of unconfigured slots. It is much shorter than a claim's
+    /// lease, which must outlast a scan, and much longer than a normal read.
+    pub(super) fn scan_timeout(&self) -> Duration {
         ms(self.renew_ms)
     }
 
@@ -166,22 +172,22 @@ impl Timing {
         ms(self.observe_ms)
     }
 
-    /// How long a block must stay unchanged until a lease of this length in it is over: as much
-    /// longer than the lease as this voter's own waits are.
+    /// Returns how long a block must stay unchanged to prove that a lease of `lease_ms` has
+    /// expired. The margin is the ratio of this voter's `observe_ms` to its own lease.
     pub(super) fn window(&self, lease_ms: u32) -> Duration {
         let scaled =
             u64::from(lease_ms) * u64::from(self.observe_ms) / u64::from(self.lease_ms.max(1));
         self.observe().max(Duration::from_millis(scaled))
     }
 
-    /// The pause before the next reading of somebody who waits for a successor, and has read this
-    /// often: short at first, because one who lets go in order does so in a few transfers.
-    pub(super) fn close(&self, readings: u32) -> Duration {
-        ms((self.retry_ms >> CLOSE.saturating_sub(readings)).max(1))
+    /// Returns the poll interval of a node that waits for a new leader, after `scans` scans. It
+    /// starts short because a clean handover takes only a few I/Os.
+    pub(super) fn fast_poll(&self, scans: u32) -> Duration {
+        ms((self.retry_ms >> FAST_POLL_DOUBLINGS.saturating_sub(scans)).max(1))
     }
 
-    /// The pause after this many failures in a row; none after none.
-    pub(super) fn pause(&self, failures: u32) -> Duration {
+    /// Returns the backoff after `failures` consecutive failures; zero if there were none.
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
         match failures {
             0 => Duration::ZERO,
             _ => {
@@ -196,7 +202,7 @@ pub(super) fn ms(count: u32) -> Duration {
     Duration::from_millis(u64::from(count))
 }
 
-/// The earlier of two deadlines, either of which may be absent.
+/// Returns the earlier of two optional deadlines.
 pub(super) fn earlier(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),

@@ -1,55 +1,53 @@
-//! One voter: it watches its slot, joins, follows, claims, leads, and lets go.
+//! The voter state machine: observe the slot, join, follow, claim, lead and resign.
 //!
 //! ```text
 //!                  changed, or not proven free
 //!     Watching -------------------------------> Ended(Refused)
 //!        | unchanged for a lease, or               ^  another writer in the slot,
-//!        v nobody else can be in it                |  or a newer configuration: from anywhere
+//!        v no other voter can be in the slot       |  or a newer configuration: from any phase
 //!     Joining ---- first write durable --+         |
 //!                                        v
 //!        +---------------------------> Following <-------------------------------+
-//!        |                               | nobody leads, and it is our turn      |
+//!        |                               | no leader, claim delay elapsed        |
 //!        |                               v                                       |
 //!        +-- error ------------------- Claiming      CLAIMING: write, flush      |
-//!        |   another claim, a sign of    v                                       |
-//!        +-- life, error, lease over - Looking       scan                        |
-//!        |                               | no such thing                         |
-//!        +-- error, lease over ------- Taking        ELECTED: write, flush       |
+//!        |   rival claim, live lease,    v                                       |
+//!        +-- error, lease expired ---- Verifying     scan                        |
+//!        |                               | no rival, no live lease               |
+//!        +-- error, lease expired ---- Taking        ELECTED: write, flush       |
 //!                                        | durable within both leases            |
 //!                                        v                                       |
 //!                                      Leading       renews; LISTENING           |
-//!        step_down(), lease over,     |      | resign()                       |
+//!        step_down(), lease expired,     |      | resign()                       |
 //!        later claim, outnumbered        v      v                       durable  |
 //!                                   Draining -> Resigning -----------------------+
 //!                                       resign()
-//!     stop() leads from anywhere through Stopping to Ended(Stopped); a refusal that leaves it its
-//!     slot, through Draining, if it leads, and Stopping to Ended(Refused).
+//!     stop() goes from any phase through Stopping to Ended(Stopped). A refusal after which the
+//!     voter still owns its slot goes through Draining (if leading) and Stopping to Ended(Refused).
 //! ```
 //!
 //! # Invariants
 //!
-//! * At most one write of the own block is in flight, and a new one waits for the end of the one
-//!   before: what the block shows follows the order of the states above.
-//! * What the own block is to show is derived from the state, never stored beside it.
-//! * The voter may act only in `Leading`, before the end of its lease; nothing leads back there but
-//!   a new claim.
-//! * Each write follows a look at the device. Where something else has taken the volume's
-//!   place nothing is written, not even to heal the own block, and the voter ends.
-//! * In `Draining` nothing is written. `Resigned` is shown only after the owner has said that
-//!   nothing of the term is in flight, so whoever reads it has a proof of that.
-//! * Who is refused lets go as one that is stopped does, if the slot is its own: nothing of it is
-//!   in flight, and nobody shall have to prove that. Who may not be alone in it writes no more.
-//! * Nothing is retried without a pause that grows.
-//!
-//! What this module deliberately doesn't know: what its owner does in office, and whether a root
-//! exists.
+//! * At most one write of the own block is in flight (`writing`), so the block's contents follow
+//!   the order of the phases above.
+//! * The state and term to write are derived from `phase` and never stored separately.
+//! * The voter may act only in `Leading` and before `lease_end`. Only a new claim leads back to
+//!   `Leading`.
+//! * A device check precedes each write. If the device no longer holds the volume, the voter ends
+//!   without writing, even to repair its own block.
+//! * Nothing is written in `Draining`. `Resigned` is written only after the owner has reported that
+//!   no I/O of the term is in flight, so a reader can take it as proof of that.
+//! * A refused voter that still owns its slot writes `Stopped`, as in a clean shutdown: it has no
+//!   I/O in flight, and its successor should not need a fence confirmation. A refused voter that
+//!   may share its slot never writes again.
+//! * Every retry uses exponential backoff.
 
 mod judge;
 mod look;
 mod write;
 
-use self::look::Look;
-use self::write::{FLUSH, LOOK, WRITE, Writing};
+use self::look::DeviceCheck;
+use self::write::{DEVICE_CHECK, FLUSH, WRITE, Writing};
 use super::scan::{Scan, ScanBlocks, Sight};
 use super::timing::{Timing, TimingError, earlier, ms};
 use crate::arena::{Arena, ArenaFull};
@@ -63,148 +61,150 @@ use outrider_hal::{
     Block, BlockNo, BlockRequest, BlockResult, Completion, Endpoint, Instant, IoError,
 };
 
-/// The slots that are configured, as the super block says.
+/// A set of slots, such as those configured in the super block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slots(u8);
 
 impl Slots {
-    /// No slot.
+    /// The empty set.
     pub const NONE: Slots = Slots(0);
 
-    /// Those that a volume's super block names.
+    /// Returns the slots configured in a volume's super block.
     #[must_use]
     pub fn of(volume: &Super) -> Slots {
         let voters = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
         voters.fold(Slots::NONE, Slots::with)
     }
 
-    /// These and one more.
+    /// Returns this set with `slot` added.
     #[must_use]
     pub const fn with(self, slot: Slot) -> Slots {
         Slots(self.0 | 1 << slot.number())
     }
 
-    /// These without that one.
+    /// Returns this set with `slot` removed.
     #[must_use]
     pub const fn without(self, slot: Slot) -> Slots {
         Slots(self.0 & !(1 << slot.number()))
     }
 
-    /// Whether this is one of them.
+    /// Returns true if `slot` is in the set.
     #[must_use]
     pub const fn contains(self, slot: Slot) -> bool {
         self.0 >> slot.number() & 1 == 1
     }
 
-    /// How many they are.
+    /// Returns the number of slots in the set.
     #[must_use]
     pub const fn count(self) -> u32 {
         self.0.count_ones()
     }
 }
 
-/// What a voter is told about the volume.
+/// The configuration of a voter.
 #[derive(Debug, Clone, Copy)]
 pub struct Config {
     /// The volume.
     pub volume: Volume,
-    /// Where its quorum area starts.
+    /// First block of the quorum area.
     pub base: BlockNo,
     /// The voter's slot.
     pub slot: Slot,
-    /// All slots that are configured, with that one.
+    /// All configured slots, including `slot`.
     pub voters: Slots,
     /// Generation of this configuration.
     pub config_gen: u64,
-    /// The constants.
+    /// The timing parameters.
     pub timing: Timing,
-    /// First of the [`Voter::TAGS`] tags its requests use.
+    /// First of the [`Voter::TAGS`] tags that the voter's requests use.
     pub tag_base: u64,
 }
 
-/// An operator's word that an earlier user of the slot is gone for good.
+/// A manual fence: an operator's confirmation that a previous user of the slot is permanently dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vouched {
-    /// Nobody vouched for anything.
+    /// No confirmation was given.
     Nothing,
-    /// This one is gone.
+    /// This incarnation is dead.
     Gone(Incarnation),
-    /// Whoever used the slot is gone, though its block can't say who it was. Damage may also hide
-    /// that the slot was elected: the operator answers for it that no leader of an earlier term is
-    /// still stopped somewhere.
+    /// Every previous user of the slot is dead, even if the block cannot identify it. Corruption
+    /// may also hide that the slot was elected, so the operator asserts that no leader of an
+    /// earlier term is still paused on any host.
     Anyone,
 }
 
-/// How far the lock reaches by which the owner makes sure that one voter of a slot runs at a time,
-/// and is started only when all I/O of the one before has ended.
+/// The scope of the owner's lock on the slot. The lock ensures that one voter runs in the slot at a
+/// time, and that it starts only after all I/O of its predecessor has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exclusion {
-    /// To one boot of one host. By mistake another host may be told to use the slot too.
+    /// The lock covers one boot of one host. A misconfigured second host may use the slot too.
     Host,
-    /// To whoever can use the volume, because all of them are in reach of the lock.
+    /// The lock covers every possible user of the volume.
     Volume,
 }
 
-/// Who the voter is.
+/// The identity of a voter.
 #[derive(Debug, Clone, Copy)]
 pub struct Identity {
-    /// Drawn at random for this start.
+    /// A random id, new for each start.
     pub incarnation: Incarnation,
-    /// The host, the same after a reboot.
+    /// The host id, stable across reboots.
     pub host: HostId,
-    /// The boot of that host. A boot ends all I/O of the boots before it.
+    /// The host's boot id. A reboot ends all I/O of earlier boots.
     pub boot: BootId,
-    /// What keeps other voters out of the slot.
+    /// The scope of the lock that keeps other voters out of the slot.
     pub exclusion: Exclusion,
-    /// What an operator said.
+    /// The operator's manual fence, if any.
     pub vouched: Vouched,
-    /// Seed of the jitter; different in each voter.
+    /// Seed for the jitter; different for each voter.
     pub seed: u64,
 }
 
-/// Why a voter can't be made.
+/// An invalid voter configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The slot is not one of the configured ones.
+    /// The voter's slot is not configured.
     NotAVoter,
-    /// The constants don't fit together.
+    /// The timing parameters are inconsistent.
     Timing(TimingError),
 }
 
-/// Why a voter does not take part, or no longer. Final: the owner may start another.
+/// The reason why a voter cannot take part in the election. A refusal is final, but the owner may
+/// start a new voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// Somebody else writes the slot's block: it is in use elsewhere.
+    /// Another voter is writing the slot's block.
     SlotInUse,
-    /// The slot's last user was not stopped in good order, ran on another host, and nobody vouched
-    /// that it is gone: its late writes could destroy ours.
+    /// The slot's last user ran on another host, did not shut down cleanly, and has not been
+    /// fenced. Its late writes could overwrite this voter's.
     Unproven {
         /// The last user.
         incarnation: Incarnation,
         /// Its host.
         host: HostId,
     },
-    /// The slot's block is damaged, so that its last user can't be told, and nobody vouched.
+    /// The slot's block is corrupt, so its last user is unknown, and there is no manual fence.
     Damaged,
-    /// Another voter goes by this newer configuration.
+    /// Another voter uses this newer configuration generation.
     OutdatedConfig(u64),
-    /// No round is left. Only a forged block can bring this about.
+    /// The round numbers are exhausted. Only a forged block can cause this.
     RoundsExhausted,
-    /// A root that was durable can't be read any more. Who went on from the one before it would
-    /// undo what was answered, and take for free what is in use.
+    /// A root that was durable is no longer readable. Continuing from the previous root would roll
+    /// back acknowledged commits and treat allocated space as free.
     RootLost {
-        /// This commit was confirmed in this term.
+        /// Term and number of the newest confirmed commit.
         confirmed: (Term, CommitNo),
-        /// The newest root that can be read is of this one.
+        /// Term and commit number of the newest readable root.
         newest: (Term, CommitNo),
     },
-    /// The device holds something else by now.
+    /// The device no longer holds the volume.
     VolumeGone,
 }
 
 impl Refusal {
-    /// Whether nobody but the voter is in its slot, so that it may write its block once more.
-    fn leaves_the_slot(self) -> bool {
+    /// Returns true if the voter is still the slot's only writer, and may write its block once
+    /// more.
+    fn still_owns_slot(self) -> bool {
         match self {
             Refusal::RoundsExhausted | Refusal::RootLost { .. } => true,
             Refusal::SlotInUse
@@ -216,124 +216,130 @@ impl Refusal {
     }
 }
 
-/// Why a term ended against the owner's will.
+/// The reason why a term ended without the owner requesting it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
     /// No renewal became durable in time.
     LeaseOver,
-    /// Another voter stands for this term.
+    /// Another voter claims or holds this term.
     LaterClaim(Term),
-    /// The voter of this slot is reached by more mounts, for two leases now.
+    /// More mounts have reached the voter in this slot for two leases.
     Outnumbered(Slot),
-    /// The device has denied it a reading of the voters' blocks, by errors or by no answer, for
-    /// longer than attempts are apart; so it can answer no commit, and perhaps another can.
+    /// Scans have failed or hung for longer than the maximum backoff. This leader cannot
+    /// acknowledge commits, but another voter may be able to.
     Blind,
-    /// The owner found a root of this term, which is not earlier.
+    /// The owner found a root of this term, which is not earlier than the leader's own.
     Outranked(Term),
-    /// The voter can't go on at all.
+    /// The voter was refused.
     Refused(Refusal),
 }
 
-/// What the owner is told.
+/// An event that the voter reports to its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notice {
-    /// Elected: the owner may read the roots and act while [`Voter::may_act`].
+    /// The voter was elected. The owner may read the roots and act while [`Voter::may_act`] is
+    /// true.
     Elected(Term),
-    /// It is durable that the leader of this term listens.
+    /// The `Listening` record of this term is durable.
     Listening(Term),
-    /// As of a reading that began after this was asked, nobody else claims to lead.
+    /// A scan that started after the check was requested found no competing claim.
     ClaimsClear(CheckToken),
-    /// The term is over. The owner answers and submits nothing more in it, and calls
-    /// [`Voter::resign`] once all it has in flight has ended.
+    /// The term has ended. The owner must not answer or submit anything more in it, and calls
+    /// [`Voter::resign`] once all its I/O in flight has ended.
     Deposed(Term, Loss),
-    /// It is durable that the term is over; the voter follows.
+    /// The `Resigned` record of this term is durable. The voter is now a follower.
     Resigned(Term),
-    /// Nothing will be written any more. In case of an error the block still shows what it did.
+    /// The voter will not write again. After an error the block may still hold its previous record.
     Stopped(BlockResult),
-    /// The voter does not take part.
+    /// The voter was refused and does not take part.
     Refused(Refusal),
 }
 
-/// The owner's name for a check of the claims.
+/// The owner's identifier for a claim check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckToken(pub u64);
 
-/// The writes of a voter's block up to one that was asked for.
+/// A count of writes of the voter's block, identifying a requested write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Writes(u64);
 
-/// What the voter is, for whoever asks.
+/// The externally visible state of a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It watches whether its slot is in use, and has written nothing.
+    /// The voter is checking whether its slot is in use, and has written nothing.
     Starting,
-    /// It takes part, and somebody else leads, or nobody.
+    /// The voter takes part but does not lead. There may be no leader.
     Following,
-    /// It tries to become the leader of this term.
+    /// The voter is a candidate for this term.
     Standing(Term),
-    /// It leads in this term.
+    /// The voter is the leader of this term.
     Leading(Term),
-    /// Its term is over, and what it has in flight may not be.
+    /// The voter's term has ended, but its I/O may still be in flight.
     Draining(Term),
-    /// It is letting go of its slot.
+    /// The voter is releasing its slot.
     Stopping,
-    /// It was stopped.
+    /// The voter has shut down.
     Stopped,
-    /// It does not take part.
+    /// The voter was refused and does not take part.
     Refused(Refusal),
 }
 
-/// The latest trouble with the device, for `status`.
+/// The most recent device problem, for `status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
-    /// The own block can't be written or flushed.
+    /// A write or flush of the own block failed.
     OwnWrite(IoError),
-    /// The block of a configured voter can't be read, or is damaged: nobody can be elected, and no
-    /// commit answered, until its voter writes it again or is configured out.
+    /// A configured voter's block is unreadable or corrupt. No voter can be elected and no commit
+    /// acknowledged until that voter rewrites it or is removed from the configuration.
     Blind(Slot),
 }
 
-/// The memory of a [`Voter`]: a block for each slot that is read, those of a look, one to write.
+/// The buffers of a [`Voter`]: one block per slot for scans, the blocks for the device check, and
+/// one block for writes.
 pub struct VoterBlocks<'m> {
     scan: ScanBlocks<'m>,
-    look: Look<'m>,
+    device_check: DeviceCheck<'m>,
     own: Option<&'m mut Block>,
 }
 
 impl<'m> VoterBlocks<'m> {
-    /// Carves it. What a measuring arena gives is not enough to make a voter of.
+    /// Carves the buffers from `arena`. The result from a measuring arena cannot be used to create
+    /// a voter.
     pub fn carve(arena: &mut Arena<'m>) -> Result<VoterBlocks<'m>, ArenaFull> {
         let scan = ScanBlocks::carve(arena)?;
         let own = arena.slice(1, |_| Block::ZERO)?.first_mut();
-        Ok(VoterBlocks { scan, look: Look::carve(arena)?, own })
+        Ok(VoterBlocks { scan, device_check: DeviceCheck::carve(arena)?, own })
     }
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// Reads its own block until it has not changed for a lease, since this time if it was sound;
-    /// or until it shows that nobody else can be in the slot.
+    /// Reads the own block until it has been unchanged for a lease, or shows that no other voter
+    /// can be in the slot. `since` is the start of the observation if the block was not corrupt.
     Watching { since: Option<Instant> },
-    /// Makes its first write durable. The slot was last seen free by the scan begun then.
+    /// Makes the first write durable. `watched` is the start of the last scan that found the slot
+    /// free.
     Joining { watched: Instant },
-    /// Takes part. Nobody was seen to lead, and it is to claim at this time, if that is still so.
+    /// Follows. `claim_at` is set if no leader was seen: the voter claims then if there is still
+    /// none.
     Following { claim_at: Option<Instant> },
-    /// Makes its claim durable.
+    /// Makes the claim durable.
     Claiming { term: Term },
-    /// Waits for the scan of this number. A claim is a lease already: others take it for dead once
-    /// it has stood unchanged for that long, so nothing comes of it after its end.
-    Looking { term: Term, scan: u64, lease_end: Instant },
-    /// Makes it durable that it is elected.
+    /// Waits for the result of scan number `scan`. A claim is already a lease: other voters treat
+    /// it as dead once it has been unchanged for that long, so it is abandoned at `lease_end`.
+    Verifying { term: Term, scan: u64, lease_end: Instant },
+    /// Makes the `Elected` record durable.
     Taking { term: Term, lease_end: Instant },
     /// Leads.
     Leading(Office),
-    /// Waits until the owner has nothing in flight. Then it ends, if this is a refusal.
+    /// Waits until the owner has no I/O in flight. The voter then ends if `refusal` is set.
     Draining { term: Term, refusal: Option<Refusal> },
-    /// Makes it durable that it resigned.
+    /// Makes the `Resigned` record durable.
     Resigning { term: Term },
-    /// Makes it durable that it stopped. Then it ends, for this reason if it was not told to.
+    /// Makes the `Stopped` record durable, then ends. `refusal` is `None` if the owner requested
+    /// the shutdown.
     Stopping { refusal: Option<Refusal> },
-    /// Does nothing any more, for this reason if it was not stopped.
+    /// The final phase. Holds the refusal, or `None` after a requested shutdown.
     Ended(Option<Refusal>),
 }
 
@@ -345,20 +351,20 @@ struct Office {
     listening: bool,
     check: Option<Check>,
     outnumbered_since: Option<Instant>,
-    /// When the last reading began that the device has not denied.
+    /// Start time of the last scan without a failed read of a configured slot.
     read_at: Instant,
 }
 
-/// A check of the claims the owner has asked for.
+/// A claim check requested by the owner.
 #[derive(Debug, Clone, Copy)]
 enum Check {
-    /// The first scan that counts is the one of this number; it begins at this time.
+    /// Waits for scan number `scan` or a later one, which is due at `at`.
     Waiting { token: CheckToken, scan: u64, at: Instant },
-    /// Nobody else claims to lead, and the owner has not been told yet.
+    /// No competing claim was found. The owner has not been notified yet.
     Clear(CheckToken),
 }
 
-/// Notices the owner can leave unread: a whole term's, the end of it, and a start's.
+/// Capacity of the notice queue: enough for a start, a full term and its end.
 const NOTICES: usize = 8;
 
 /// The state machine of one voter.
@@ -367,47 +373,48 @@ pub struct Voter<'m> {
     identity: Identity,
     phase: Phase,
     scan: Scan<'m>,
-    look: Look<'m>,
+    device_check: DeviceCheck<'m>,
     own: Option<&'m mut Block>,
     writing: Writing,
-    /// When the look began that the next write rests on.
-    looked: Option<Instant>,
-    /// What the own block durably shows, unless a write failed since.
-    shown: Option<(State, Term)>,
-    /// Writes of the own block that have begun, and the last of them that is durable.
+    /// Start time of the device check that permits the next write.
+    device_checked_at: Option<Instant>,
+    /// The durable state and term of the own block; `None` after a failed write.
+    durable_state: Option<(State, Term)>,
+    /// Number of writes of the own block started. `durable` is the last of them that is durable.
     writes: u64,
     durable: u64,
-    /// Somebody waits for this one.
+    /// The write that a caller of `write_again` waits for.
     awaited: u64,
-    /// When the own block was last submitted.
+    /// Submission time of the last write of the own block.
     written_at: Instant,
-    /// When the first write became durable.
+    /// Time at which the first write became durable.
     joined_at: Instant,
-    /// No claim before this.
+    /// Earliest time for the next claim.
     claim_from: Instant,
-    /// No write before this.
+    /// Earliest time for the next write.
     retry_at: Instant,
-    /// Blocks are read more often until this.
-    alert_until: Instant,
-    /// Readings begun since that is so.
-    alert_scans: u32,
-    /// Number of the last write of the own block.
+    /// End of the period of fast polling.
+    fast_poll_until: Instant,
+    /// Scans started since fast polling began.
+    fast_scans: u32,
+    /// Sequence number of the last write of the own block.
     seq: u64,
-    /// The last term this slot was elected in.
+    /// The last term in which this slot was elected.
     held: Term,
-    /// The last term of which it is known that no client was recorded when it ended.
+    /// The last term known to have ended with no client recorded.
     vacated: Term,
     highest_round: u64,
     mounts: u32,
-    /// It is to be said that this voter is leaving.
+    /// The `leaving` flag to write.
     leaving: bool,
-    /// What of that the own block durably shows.
-    leaving_shown: bool,
-    /// Number of the first scan that began when it did.
+    /// The durable value of the `leaving` flag.
+    leaving_durable: bool,
+    /// Number of the first scan that starts after the `leaving` flag became durable.
     leaving_scan: Option<u64>,
     /// The newest commit that any voter has seen confirmed.
     confirmed: (Term, CommitNo),
-    /// The same when the last claim was found to be alone: what was confirmed before it.
+    /// The value of `confirmed` when the last claim was verified: the newest commit confirmed
+    /// before that claim.
     floor: (Term, CommitNo),
     claims_failed: u32,
     reads_failed: u32,
@@ -418,10 +425,10 @@ pub struct Voter<'m> {
 }
 
 impl<'m> Voter<'m> {
-    /// How many tags from [`Config::tag_base`] on are its own.
-    pub const TAGS: u64 = LOOK + look::READS as u64;
+    /// Number of tags that the voter uses, starting at [`Config::tag_base`].
+    pub const TAGS: u64 = DEVICE_CHECK + look::READS as u64;
 
-    /// A voter that watches its slot.
+    /// Creates a voter, which starts by observing its slot.
     pub fn new(
         config: Config,
         identity: Identity,
@@ -437,11 +444,11 @@ impl<'m> Voter<'m> {
             identity,
             phase: Phase::Watching { since: None },
             scan: Scan::new(volume, base, voters, &timing, tag_base, blocks.scan),
-            look: blocks.look,
+            device_check: blocks.device_check,
             own: blocks.own,
             writing: Writing::Idle,
-            looked: None,
-            shown: None,
+            device_checked_at: None,
+            durable_state: None,
             writes: 0,
             durable: 0,
             awaited: 0,
@@ -449,15 +456,15 @@ impl<'m> Voter<'m> {
             joined_at: Instant::default(),
             claim_from: Instant::default(),
             retry_at: Instant::default(),
-            alert_until: Instant::default(),
-            alert_scans: 0,
+            fast_poll_until: Instant::default(),
+            fast_scans: 0,
             seq: 0,
             held: Term::NONE,
             vacated: Term::NONE,
             highest_round: 0,
             mounts: 0,
             leaving: false,
-            leaving_shown: false,
+            leaving_durable: false,
             leaving_scan: None,
             confirmed: (Term::NONE, CommitNo(0)),
             floor: (Term::NONE, CommitNo(0)),
@@ -470,15 +477,15 @@ impl<'m> Voter<'m> {
         })
     }
 
-    /// What the voter is. May change with every call that takes the time.
+    /// Returns the voter's role. Any call that takes `now` may change it.
     #[must_use]
     pub fn role(&self) -> Role {
         match &self.phase {
             Phase::Watching { .. } | Phase::Joining { .. } => Role::Starting,
             Phase::Following { .. } => Role::Following,
-            Phase::Claiming { term } | Phase::Looking { term, .. } | Phase::Taking { term, .. } => {
-                Role::Standing(*term)
-            }
+            Phase::Claiming { term }
+            | Phase::Verifying { term, .. }
+            | Phase::Taking { term, .. } => Role::Standing(*term),
             Phase::Leading(office) => Role::Leading(office.term),
             Phase::Draining { term, .. } | Phase::Resigning { term } => Role::Draining(*term),
             Phase::Stopping { .. } => Role::Stopping,
@@ -487,39 +494,40 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// Whether the owner may act as leader now: submit, answer, and use what it has read. To be
-    /// asked before each submission and after each completion.
+    /// Returns true if the owner may act as leader at `now`: submit I/O, answer requests, and use
+    /// data it has read. Call this before each submission and after each completion.
     #[must_use]
     pub fn may_act(&self, now: Instant) -> bool {
         self.office().is_some_and(|office| now < office.lease_end)
     }
 
-    /// When its lease is over, while it leads: what [`may_act`](Self::may_act) goes by.
+    /// Returns the lease expiry that [`may_act`](Self::may_act) checks, or `None` if the voter is
+    /// not leading.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
         self.office().map(|office| office.lease_end)
     }
 
-    /// The latest trouble, until it is over.
+    /// Returns the most recent device problem, unless it has cleared.
     #[must_use]
     pub fn trouble(&self) -> Option<Trouble> {
         self.trouble
     }
 
-    /// What was last seen of a slot.
+    /// Returns the result of the last read of `slot`.
     #[must_use]
     pub fn sight(&self, slot: Slot) -> &Sight {
         self.scan.sight(slot)
     }
 
-    /// Whether another configured voter writes and isn't leaving, as far as the last reading shows:
-    /// one that would lead if this one let go.
+    /// Returns true if the last scan found another configured voter that is live and not leaving,
+    /// and so could take over from this one.
     #[must_use]
     pub fn has_successor(&self) -> bool {
-        self.others().any(|ballot| self.writes(ballot) && !ballot.leaving)
+        self.others().any(|ballot| self.is_live(ballot) && !ballot.leaving)
     }
 
-    /// Says, or takes back, that this voter is about to let go of its slot. See
+    /// Sets or clears the flag that announces that this voter is about to release its slot. See
     /// [`has_looked_around`](Self::has_looked_around).
     pub fn announce_leaving(&mut self, leaving: bool) {
         if self.leaving != leaving {
@@ -527,68 +535,70 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// Whether a reading shows who else is leaving that began when the own block durably showed
-    /// that this voter is. Of two that look around so, one at least sees the other: so not each of
-    /// two that leave in the same moment takes the other for its successor.
+    /// Returns true if a scan has finished that started after this voter's `leaving` flag became
+    /// durable. If two voters both wait for this, at least one sees the other's flag. Two voters
+    /// that leave at the same time therefore cannot each take the other for its successor.
     #[must_use]
     pub fn has_looked_around(&self) -> bool {
         let ended = if self.scan.is_idle() { self.scan.number() + 1 } else { self.scan.number() };
         self.leaving_scan.is_some_and(|scan| scan < ended)
     }
 
-    /// Takes note of how many mounts reach this voter, its own counted.
+    /// Records how many mounts can reach this voter, including its local mount.
     pub fn mounts_reaching(&mut self, mounts: u32) {
         self.mounts = mounts;
     }
 
-    /// Takes note that somebody has lost the leader: for a short while a voter that follows reads
-    /// all blocks as often as it would after a failure, and a few times more often at first. What
-    /// it then sees of a leader that was killed is its last renewal, and one that was stopped says
-    /// so.
+    /// Reports that a client has lost the leader. For a short time a follower then scans at the
+    /// `retry_ms` interval, and faster for the first few scans. It thus promptly sees a killed
+    /// leader's last renewal, or the `Stopped` record of a leader that shut down.
     pub fn watch_closely(&mut self, now: Instant) {
-        if self.alert_until <= now {
-            self.alert_scans = 0;
+        if self.fast_poll_until <= now {
+            self.fast_scans = 0;
         }
-        self.alert_until = now.plus(ms(self.config.timing.renew_ms) * 2);
+        self.fast_poll_until = now.plus(ms(self.config.timing.renew_ms) * 2);
     }
 
-    /// Has a leader's block written anew soon, though nothing else is to be shown: somebody wants
-    /// to see that it writes there. It [`has_written`](Self::has_written) then.
+    /// Requests an early rewrite of the leader's block even if its state is unchanged, so that a
+    /// peer can verify that the leader writes to the same device. Pass the result to
+    /// [`has_written`](Self::has_written).
     pub fn write_again(&mut self) -> Writes {
         self.awaited = self.writes + 1;
         Writes(self.awaited)
     }
 
-    /// Whether the own block was written since that was asked for, which is durable.
+    /// Returns true if a write of the own block that started after the request is durable.
     #[must_use]
     pub fn has_written(&self, writes: Writes) -> bool {
         writes.0 <= self.durable
     }
 
-    /// Takes note of a commit of this term that is confirmed, which the next write then shows.
-    /// Ignored out of office.
+    /// Records a confirmed commit of the current term, to be published by the next write. Ignored
+    /// unless the voter is leading.
     pub fn commit_confirmed(&mut self, commit: CommitNo) {
         if let Phase::Leading(Office { term, .. }) = self.phase {
             self.confirmed = self.confirmed.max((term, commit));
         }
     }
 
-    /// The owner ends this term, and no client is recorded, which is confirmed. Once the voter has
-    /// stopped, its block says so, unless it has held a later term meanwhile.
+    /// Records that the owner is ending `term` and that a confirmed commit lists no clients. The
+    /// voter's `Stopped` record then has the `vacant` flag, unless the voter holds a later term
+    /// first.
     pub fn vacated(&mut self, term: Term) {
         self.vacated = term;
     }
 
-    /// The leader accepts connections at this endpoint from now on. Ignored out of office.
+    /// Records the endpoint at which the leader now accepts connections. Ignored unless the voter
+    /// is leading.
     pub fn accepting(&mut self, at: Endpoint) {
         if let Phase::Leading(office) = &mut self.phase {
             office.endpoint = Some(at);
         }
     }
 
-    /// Asks whether anybody else claims to lead, as of now. Answered by [`Notice::ClaimsClear`] or
-    /// [`Notice::Deposed`]; out of office not at all. A newer token takes an older one's place: its
-    /// answer covers both.
+    /// Starts a check for competing claims as of `now`. The result is [`Notice::ClaimsClear`] or
+    /// [`Notice::Deposed`]; there is none unless the voter is leading. A newer token replaces an
+    /// older one, and its result covers both.
     pub fn check_claims(&mut self, now: Instant, token: CheckToken) {
         let scan = self.scan.number() + 1;
         let blindly = is_active(Mutant::AnswerBeforeReread);
@@ -601,8 +611,9 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// The owner read a root of this term. If that is not earlier than its own, its term is over
-    /// and its next one will be later: the quorum blocks did not know of all rounds.
+    /// Reports that the owner read a root of term `by`. If `by` is not earlier than the voter's
+    /// term, the quorum blocks did not record all rounds: the current term ends, and the next will
+    /// be later than `by`.
     pub fn outranked(&mut self, now: Instant, by: Term) {
         self.highest_round = self.highest_round.max(by.round().min(ROUND_MAX));
         if let Phase::Leading(office) = &self.phase
@@ -612,9 +623,10 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// The owner has read the ring, and the newest root in it ranks so. If a commit that ranks
-    /// after it was confirmed before this term began, its root was durable by then and is lost: the
-    /// voter takes part no longer, lets go of its slot in good order, and the answer is true.
+    /// Checks for a lost root, given the rank of the newest root that the owner found in the ring.
+    /// If a later commit was confirmed before this term began, its root was durable and has been
+    /// lost. In that case the voter is refused and releases its slot cleanly, and this returns
+    /// true.
     pub fn has_lost(&mut self, now: Instant, newest: (Term, CommitNo)) -> bool {
         let leads = matches!(self.phase, Phase::Leading(_));
         let has_lost = leads && newest < self.floor && !is_active(Mutant::LostRootIgnored);
@@ -624,9 +636,9 @@ impl<'m> Voter<'m> {
         has_lost
     }
 
-    /// The owner has ended its term, of which something may still be in flight. The lease isn't
-    /// renewed any more, so that others need not wait for a transfer that never ends. Out of office
-    /// it does nothing.
+    /// Ends the term while the owner may still have I/O in flight. The lease is no longer renewed,
+    /// so other voters need not wait for an I/O that never completes. Does nothing unless the voter
+    /// is leading.
     pub fn step_down(&mut self, now: Instant) {
         if let Phase::Leading(Office { term, .. }) = self.phase {
             self.withdraw(now);
@@ -634,39 +646,40 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// The owner has ended its term, and nothing of it is in flight any more: every write has
-    /// completed and was followed by a flush, and no answer is under way. Called in office it hands
-    /// over at once, after [`Notice::Deposed`] it tells that all is over. Else it does nothing.
+    /// Reports that the owner has ended its term and has nothing in flight: every write has
+    /// completed and been flushed, and no answer is pending. A leading voter hands over
+    /// immediately. After [`Notice::Deposed`], this call ends the draining. Otherwise it does
+    /// nothing.
     pub fn resign(&mut self, now: Instant) {
         match self.phase {
             Phase::Leading(Office { term, .. }) | Phase::Draining { term, refusal: None } => {
                 self.phase = Phase::Resigning { term };
             }
-            Phase::Draining { refusal: Some(refusal), .. } => self.let_go(refusal),
+            Phase::Draining { refusal: Some(refusal), .. } => self.release_slot(refusal),
             Phase::Watching { .. }
             | Phase::Joining { .. }
             | Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Resigning { .. }
             | Phase::Stopping { .. }
             | Phase::Ended(_) => return,
         }
-        // The others shall have their turn first.
+        // Let the other voters claim first.
         if self.config.voters.count() > 1 {
             let wait = self.config.timing.observe() + self.draw(ms(self.config.timing.renew_ms));
             self.claim_from = now.plus(wait);
         }
     }
 
-    /// Lets go of the slot. Nothing of the owner's is in flight any more, as for
-    /// [`resign`](Self::resign). Ends with [`Notice::Stopped`] after one attempt to make that
-    /// durable, or with none if nothing was ever written.
+    /// Releases the slot. As for [`resign`](Self::resign), the owner must have nothing in flight.
+    /// [`Notice::Stopped`] follows after one attempt to make the `Stopped` record durable, or
+    /// without an attempt if the voter never wrote its block.
     pub fn stop(&mut self) {
         match self.phase {
             Phase::Ended(_) | Phase::Stopping { .. } => {}
-            Phase::Draining { refusal: Some(refusal), .. } => self.let_go(refusal),
+            Phase::Draining { refusal: Some(refusal), .. } => self.release_slot(refusal),
             Phase::Watching { .. } => self.stopped(Ok(())),
             Phase::Joining { .. } if self.writes_failed == 0 && self.is_not_writing() => {
                 self.stopped(Ok(()));
@@ -674,7 +687,7 @@ impl<'m> Voter<'m> {
             Phase::Joining { .. }
             | Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Leading(_)
             | Phase::Draining { refusal: None, .. }
@@ -685,13 +698,13 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// Whether the voter has no request in flight. Its memory is needed until then.
+    /// Returns true if the voter has no request in flight. Its memory must stay valid until then.
     #[must_use]
     pub fn is_quiescent(&self) -> bool {
         self.scan.is_quiescent() && self.is_not_writing()
     }
 
-    /// What there is to tell. To be asked until there is nothing, after each of the calls above.
+    /// Returns the next notice. Call this until it returns `None` after each of the calls above.
     pub fn poll_notice(&mut self, now: Instant) -> Option<Notice> {
         self.expire(now);
         self.expire_scan(now);
@@ -707,9 +720,9 @@ impl<'m> Voter<'m> {
         None
     }
 
-    /// The next request to submit. A lease counts from here, so a request is to be submitted at
-    /// once, or counts as in flight. At most one look, write or flush, and one read of each slot,
-    /// at a time.
+    /// Returns the next request to submit. Leases count from this call, so the request counts as in
+    /// flight and should be submitted immediately. At most one device check, write or flush, and
+    /// one read per slot, is in flight at a time.
     pub fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         self.expire(now);
         self.expire_scan(now);
@@ -718,32 +731,32 @@ impl<'m> Voter<'m> {
         }
         if self.scan.is_idle() && self.scan_due().is_some_and(|due| due <= now) {
             self.scan.begin(now);
-            self.alert_scans = self.alert_scans.saturating_add(1);
+            self.fast_scans = self.fast_scans.saturating_add(1);
         }
         self.scan.poll_request()
     }
 
-    /// When [`poll_request`](Self::poll_request) or [`poll_notice`](Self::poll_notice) will have
-    /// something although nothing happens.
+    /// Returns the time at which [`poll_request`](Self::poll_request) or
+    /// [`poll_notice`](Self::poll_notice) must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let lease_end = self.office().map(|office| office.lease_end);
         let write = match self.writing {
             Writing::Idle => self.write_due(),
             Writing::FlushDue(_) => Some(Instant::default()),
-            Writing::Look(_) if self.look.has_reads() => Some(Instant::default()),
-            Writing::Look(_) | Writing::Write(_) | Writing::Flush(_) => None,
+            Writing::DeviceCheck(_) if self.device_check.has_reads() => Some(Instant::default()),
+            Writing::DeviceCheck(_) | Writing::Write(_) | Writing::Flush(_) => None,
         };
         let scan = if self.scan.is_idle() { self.scan_due() } else { self.scan.deadline() };
         earlier(lease_end, earlier(write, scan))
     }
 
-    /// Takes the completion of one of its requests.
+    /// Handles the completion of one of the voter's requests.
     pub fn handle_completion(&mut self, now: Instant, done: Completion<'m>) {
         self.expire(now);
         match done.tag.0 - self.config.tag_base {
             WRITE | FLUSH => self.on_write_step(now, done),
-            tag @ LOOK.. => self.on_look_step(now, tag - LOOK, done),
+            tag @ DEVICE_CHECK.. => self.on_device_check_read(now, tag - DEVICE_CHECK, done),
             _ => {
                 if self.scan.handle_completion(now, done) {
                     self.on_scan(now);
@@ -752,7 +765,7 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// Goes by what the scan has shown, if it has waited long enough for the rest.
+    /// Processes the partial result of a scan that has timed out.
     fn expire_scan(&mut self, now: Instant) {
         if self.scan.expire(now) {
             self.on_scan(now);

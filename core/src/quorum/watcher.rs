@@ -1,22 +1,22 @@
-//! Looking for the leader without taking part: what mounts do, and nodes that are not voters.
+//! Read-only leader discovery, for mounts and other nodes that are not voters.
 //!
 //! # Invariants
 //!
-//! * Only a leader that listens is ever reported, and none while a later term than its own has been
-//!   elected: a connection attempt to it would find nobody, or somebody deposed.
-//! * Blocks that are invalid or can't be read count as no leader. A watcher decides nothing, so it
-//!   need not be careful. What a block says of a term that is over stays true, however old it is.
-//! * While it looks it reads the voters' blocks once per interval, however often it is asked. The
-//!   interval is short at first and grows up to the usual one, and beyond that while the device
-//!   fails. While it rests it reads nothing.
-//! * A leader is *seen to write* when what its block says has come there since this watcher began
-//!   to look. What a copy of the device says of a leader of the original was always there.
+//! * `leader` is only ever a leader in the `Listening` state, and is `None` if a later term has
+//!   been elected: a connection attempt would fail or reach a deposed leader.
+//! * An invalid or unreadable block counts as no leader. This is safe because a watcher makes no
+//!   election decisions. A block's statement about a finished term stays true however old it is.
+//! * While `looking` is set, the watcher scans once per interval, however often it is polled. The
+//!   interval starts short and grows to `scan_ms`, or beyond while the device fails. Otherwise the
+//!   watcher starts no scan.
+//! * A leader is *seen to write* if its block differs from `first`, the version read when polling
+//!   began. On a copy of the device, the block of the original's leader never changes.
 //!
-//! What this module deliberately doesn't know: whether a leader that writes can be reached.
+//! The watcher does not check whether the leader is reachable over the network.
 
 use super::Slots;
 use super::scan::{Scan, ScanBlocks, Sight};
-use super::timing::{CLOSE, Timing, TimingError, ms};
+use super::timing::{FAST_POLL_DOUBLINGS, Timing, TimingError, ms};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
 use crate::format::block::Volume;
@@ -24,56 +24,57 @@ use crate::format::quorum::{Ballot, Incarnation, SLOTS, Slot, State};
 use core::time::Duration;
 use outrider_hal::{BlockNo, BlockRequest, Completion, Endpoint, Instant};
 
-/// Readings at the same interval, before it doubles: while a leader hands over, which takes a few
-/// transfers, and while it is about to be replaced, which takes a lease, somebody waits.
-const READINGS_CLOSE: u32 = 4;
-const READINGS: u32 = 8;
+/// Number of scans at each interval before it doubles. The fast intervals cover a clean handover,
+/// which takes a few I/Os. The others cover a failover, which takes a lease. A caller is waiting in
+/// both cases.
+const SCANS_PER_FAST_INTERVAL: u32 = 4;
+const SCANS_PER_INTERVAL: u32 = 8;
 
-/// A leader that accepts connections, as its block says.
+/// A leader that accepts connections, according to its quorum block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leader {
     /// Its term.
     pub term: Term,
-    /// Where it listens.
+    /// The endpoint at which it listens.
     pub endpoint: Endpoint,
-    /// Number of the write that said so. It grows while the leader lives.
+    /// Sequence number of its quorum block. Increases while the leader is alive.
     pub seq: u64,
-    /// This life of the leader.
+    /// The leader's incarnation.
     pub incarnation: Incarnation,
 }
 
-/// Looks for the leader.
+/// Polls the quorum blocks to find the leader.
 pub struct Watcher<'m> {
     timing: Timing,
     scan: Scan<'m>,
     looking: bool,
-    /// Readings since it began to look.
-    readings: u32,
+    /// Scans started since polling began.
+    scans: u32,
     failures: u32,
     leader: Option<Leader>,
-    /// What it has first read in each slot since it began to look.
+    /// The first version read from each slot since polling began.
     first: [Option<Version>; SLOTS],
 }
 
-/// Tells two versions of a slot's block apart; none is the blank one.
+/// Identifies one version of a slot's block; `None` is the blank block.
 type Version = Option<(u64, Incarnation)>;
 
-/// The memory of a [`Watcher`]: a block for each slot.
+/// The buffers of a [`Watcher`]: one block per slot.
 pub struct WatcherBlocks<'m>(ScanBlocks<'m>);
 
 impl<'m> WatcherBlocks<'m> {
-    /// Carves it.
+    /// Carves the buffers from `arena`.
     pub fn carve(arena: &mut Arena<'m>) -> Result<WatcherBlocks<'m>, ArenaFull> {
         Ok(WatcherBlocks(ScanBlocks::carve(arena)?))
     }
 }
 
 impl<'m> Watcher<'m> {
-    /// How many tags from the first one given are its own.
+    /// Number of tags that the watcher uses, starting at `tag_base`.
     pub const TAGS: u64 = SLOTS as u64;
 
-    /// A watcher of the quorum area that starts at `base`, with these slots configured, looking at
-    /// once.
+    /// Creates a watcher for the quorum area at `base` with the configured slots `voters`. Polling
+    /// starts immediately.
     pub fn new(
         volume: Volume,
         base: BlockNo,
@@ -88,58 +89,58 @@ impl<'m> Watcher<'m> {
             timing,
             scan,
             looking: true,
-            readings: 0,
+            scans: 0,
             failures: 0,
             leader: None,
             first: [None; SLOTS],
         })
     }
 
-    /// Looks for a leader from now on.
+    /// Starts polling for a leader.
     pub fn look(&mut self) {
         if !self.looking {
-            (self.readings, self.first) = (0, [None; SLOTS]);
+            (self.scans, self.first) = (0, [None; SLOTS]);
         }
         self.looking = true;
     }
 
-    /// Stops reading: a leader was found, and is enough until it is lost.
+    /// Stops polling. Used while the caller has a leader.
     pub fn rest(&mut self) {
         self.looking = false;
     }
 
-    /// Whether it reads.
+    /// Returns true if the watcher is polling.
     #[must_use]
     pub fn is_looking(&self) -> bool {
         self.looking
     }
 
-    /// The newest leader that listens, as of the last time all blocks were read. May change with
-    /// each completion, and with [`poll_request`](Self::poll_request).
+    /// Returns the newest listening leader as of the last complete scan. May change with each
+    /// completion and with [`poll_request`](Self::poll_request).
     #[must_use]
     pub fn leader(&self) -> Option<Leader> {
         self.leader
     }
 
-    /// Whether the leader is seen to write.
+    /// Returns true if the leader's block has changed since polling began.
     #[must_use]
     pub fn has_written(&self, leader: &Leader) -> bool {
         let first = Slot::new(leader.term.slot()).and_then(|slot| self.first[slot.index()]);
         first.is_some_and(|first| first != Some((leader.seq, leader.incarnation)))
     }
 
-    /// Whether a slot's block is seen to be written, by whomever.
+    /// Returns true if the slot's block has changed since polling began, whichever voter wrote it.
     #[must_use]
     pub fn is_written(&self, slot: Slot) -> bool {
         let versions = self.first[slot.index()].zip(self.version(slot));
         versions.is_some_and(|(first, last)| first != last)
     }
 
-    /// Whether no voter is seen to be at work, as of the last time that all blocks were read: each
-    /// slot is blank, its voter has stopped, or it was as it is for a whole lease, or for
-    /// `patience` if that is less. What can't be read, nobody can write.
+    /// Returns true if the last complete scan found no running voter: each slot is blank, is
+    /// stopped, or has been unchanged for a full lease (or for `timeout`, if that is shorter). An
+    /// unreadable block is assumed to be unwritable too.
     #[must_use]
-    pub fn is_deserted(&self, patience: Duration) -> bool {
+    pub fn is_deserted(&self, timeout: Duration) -> bool {
         let is_quiet = |slot: Slot| {
             let lease_ms = match self.scan.sight(slot) {
                 Sight::Unread => return false,
@@ -148,19 +149,19 @@ impl<'m> Watcher<'m> {
                 Sight::Valid(ballot) => ballot.lease_ms,
                 Sight::Invalid(_) => self.timing.lease_ms,
             };
-            let quiet = self.timing.window(lease_ms).min(patience);
+            let quiet = self.timing.window(lease_ms).min(timeout);
             self.scan.unchanged_since(slot).is_some_and(|at| at.plus(quiet) <= self.scan.began())
         };
         self.scan.is_idle() && Slot::ALL.into_iter().all(is_quiet)
     }
 
-    /// Whether all blocks were read after this time, the last time that they were.
+    /// Returns true if the last scan is complete and started after `at`.
     #[must_use]
     pub fn has_read_since(&self, at: Instant) -> bool {
         self.scan.is_idle() && at < self.scan.began()
     }
 
-    /// Whether a slot's block is known to show what it did at this time, as of the last reading.
+    /// Returns true if the last scan proves that the slot's block has not changed since `at`.
     #[must_use]
     pub fn is_unchanged_since(&self, slot: Slot, at: Instant) -> bool {
         let since = self.scan.unchanged_since(slot);
@@ -175,15 +176,15 @@ impl<'m> Watcher<'m> {
         }
     }
 
-    /// What was last seen of a slot.
+    /// Returns the result of the last read of `slot`.
     #[must_use]
     pub fn sight(&self, slot: Slot) -> &Sight {
         self.scan.sight(slot)
     }
 
-    /// Whether a leader of this term or a later one is seen to have left no client recorded.
-    /// Whoever was welcomed in this term or before, and greets nobody anew, is gone from the
-    /// records for good, whoever leads now or is about to: case 40a of
+    /// Returns true if a leader of term `since` or later is seen to have shut down with no client
+    /// recorded. A client that was admitted in `since` or earlier and sends no new greeting is then
+    /// permanently removed from the records, whichever voter leads now or next. See case 40a of
     /// `docs/internals/proofs-sessions.md`.
     #[must_use]
     pub fn is_vacated(&self, since: Term) -> bool {
@@ -191,7 +192,7 @@ impl<'m> Watcher<'m> {
         ballots.any(|ballot| ballot.vacant && ballot.held >= since)
     }
 
-    /// Takes the completion of one of its requests.
+    /// Handles the completion of one of the watcher's requests.
     pub fn handle_completion(&mut self, now: Instant, done: Completion<'m>) {
         if self.scan.handle_completion(now, done) {
             self.on_scan();
@@ -209,19 +210,19 @@ impl<'m> Watcher<'m> {
         self.leader = self.newest();
     }
 
-    /// The next request to submit: at most [`SLOTS`] reads each interval.
+    /// Returns the next request to submit: at most [`SLOTS`] reads per interval.
     pub fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         if self.scan.expire(now) {
             self.on_scan();
         }
         if self.scan.is_idle() && self.poll_timeout().is_some_and(|due| due <= now) {
             self.scan.begin(now);
-            self.readings = self.readings.saturating_add(1);
+            self.scans = self.scans.saturating_add(1);
         }
         self.scan.poll_request()
     }
 
-    /// When [`poll_request`](Self::poll_request) will have something again.
+    /// Returns the time at which [`poll_request`](Self::poll_request) must be called again.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         if !self.looking {
@@ -233,12 +234,12 @@ impl<'m> Watcher<'m> {
         if self.scan.number() == 0 {
             return Some(Instant::default());
         }
-        let interval = match self.readings.checked_sub(READINGS_CLOSE * CLOSE) {
-            None => self.timing.close(self.readings / READINGS_CLOSE),
-            Some(readings) => self.timing.pause(1 + readings / READINGS),
+        let interval = match self.scans.checked_sub(SCANS_PER_FAST_INTERVAL * FAST_POLL_DOUBLINGS) {
+            None => self.timing.fast_poll(self.scans / SCANS_PER_FAST_INTERVAL),
+            Some(scans) => self.timing.backoff(1 + scans / SCANS_PER_INTERVAL),
         };
         let interval = interval.min(ms(self.timing.scan_ms));
-        let interval = interval.max(self.timing.pause(self.failures));
+        let interval = interval.max(self.timing.backoff(self.failures));
         Some(self.scan.began().plus(interval))
     }
 
@@ -250,7 +251,7 @@ impl<'m> Watcher<'m> {
                 let Ballot { held: term, seq, incarnation, .. } = *newest;
                 Some(Leader { term, endpoint: newest.endpoint?, seq, incarnation })
             }
-            // A claim on top of an office ends the office.
+            // A new claim in the slot means that the term it held has ended.
             State::Idle | State::Claiming | State::Elected | State::Resigned | State::Stopped => {
                 None
             }

@@ -1,4 +1,4 @@
-//! What becomes of a voter whose own block is damaged.
+//! Tests of a voter whose own block is corrupt.
 
 extern crate std;
 
@@ -7,60 +7,62 @@ use crate::format::quorum::{Ballot, LEASE_MS_MAX, SEQ_MAX, Slot, State, parse};
 use crate::quorum::{Exclusion, Refusal, Role, Vouched};
 use outrider_hal::Block;
 
-/// The longest lease that a block may have spoken of.
+/// The longest lease that a block can specify.
 const LONGEST: u64 = LEASE_MS_MAX as u64 * MS;
 
 fn role(sim: &Sim<'_>, node: usize) -> Role {
     sim.nodes[node].voter.as_ref().unwrap().role()
 }
 
-fn damage(sim: &mut Sim<'_>, slot: usize) {
+fn corrupt_slot(sim: &mut Sim<'_>, slot: usize) {
     sim.blocks[slot] = Block([0xa5; 4096]);
 }
 
-/// Runs until somebody leads, or for two minutes.
-fn run_until_led(sim: &mut Sim<'_>) -> Option<usize> {
+/// Runs until there is a leader, for at most two minutes.
+fn run_until_leader(sim: &mut Sim<'_>) -> Option<usize> {
     let end = sim.now + 120 * SECOND;
     sim.run_while(end, |sim| sim.leader().is_none());
     sim.leader()
 }
 
 #[test]
-fn the_only_voter_writes_its_block_anew_when_nobody_else_can_have_used_it() {
+fn sole_voter_with_volume_lock_rewrites_corrupt_block() {
     for seed in 0..5 {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 1, seed);
         sim.exclusion = Exclusion::Volume;
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         let now = sim.now + 2 * SECOND;
         sim.run_until(now);
         let first = sim.term(0);
         sim.crash(0);
-        damage(&mut sim, 0);
+        corrupt_slot(&mut sim, 0);
         let started = sim.now;
         sim.start(0);
-        assert_eq!(run_until_led(&mut sim), Some(0));
+        assert_eq!(run_until_leader(&mut sim), Some(0));
         assert!(sim.now - started >= LONGEST, "{} ms", (sim.now - started) / MS);
         assert!(parse(&sim.blocks[0], &VOLUME, BASE, Slot::ALL[0]).is_ok());
-        // It finds out by the roots which rounds there were.
+        // The voter learns the earlier rounds from the roots.
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
         assert!(sim.term(0) > first && first.is_some());
-        // Its first term came a second time, and ended when it had read the roots.
-        let again = |said: &std::string::String| said.ends_with("term 1.0 of 0 was (0, 1)'s");
+        // Its first term was reused, and ended once it had read the roots.
+        let again = |violation: &std::string::String| {
+            violation.ends_with("term 1.0 of node 0 was already held by (0, 1)")
+        };
         assert!(sim.violations.iter().all(again), "{:?}", sim.violations);
     }
 }
 
 #[test]
-fn where_another_host_may_have_used_it_nothing_but_a_word_helps() {
+fn corrupt_block_with_host_lock_needs_manual_fence() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 1, 5);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.crash(0);
-    damage(&mut sim, 0);
+    corrupt_slot(&mut sim, 0);
     sim.start(0);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
@@ -69,20 +71,20 @@ fn where_another_host_may_have_used_it_nothing_but_a_word_helps() {
     sim.crash(0);
     let started = sim.now;
     sim.start_in(0, Slot::ALL[0], Vouched::Anyone);
-    assert_eq!(run_until_led(&mut sim), Some(0));
+    assert_eq!(run_until_leader(&mut sim), Some(0));
     assert!(sim.now - started >= LONGEST);
 }
 
 #[test]
-fn a_block_that_somebody_heals_is_in_use() {
+fn block_repaired_by_another_voter_counts_as_in_use() {
     for exclusion in [Exclusion::Host, Exclusion::Volume] {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 2, 6);
         sim.exclusion = exclusion;
         sim.start(0);
-        sim.run_until_led();
-        damage(&mut sim, 0);
-        // Its lock reaches less far than it believes, or the operator is wrong.
+        sim.run_until_leader();
+        corrupt_slot(&mut sim, 0);
+        // The lock's scope is smaller than configured, or the operator's confirmation is wrong.
         sim.start_in(1, Slot::ALL[0], Vouched::Anyone);
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
@@ -93,37 +95,37 @@ fn a_block_that_somebody_heals_is_in_use() {
 }
 
 #[test]
-fn a_reading_that_was_wrong_is_made_good_by_the_next_one() {
-    // The first reading, and one in the middle of the watch.
+fn transient_bad_read_is_corrected_by_next_scan() {
+    // Corrupt the first read, or one in the middle of the observation period.
     for from in [0, 300 * MS] {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 1, 10);
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         sim.stop(0);
         let now = sim.now + SECOND;
         sim.run_until(now);
         sim.crash(0);
-        let sound = sim.blocks[0].clone();
+        let valid = sim.blocks[0].clone();
         sim.start(0);
         let now = sim.now + from;
         sim.run_until(now);
-        damage(&mut sim, 0);
+        corrupt_slot(&mut sim, 0);
         let now = sim.now + 300 * MS;
         sim.run_until(now);
-        sim.blocks[0] = sound;
-        assert_eq!(run_until_led(&mut sim), Some(0), "{:?}", role(&sim, 0));
+        sim.blocks[0] = valid;
+        assert_eq!(run_until_leader(&mut sim), Some(0), "{:?}", role(&sim, 0));
     }
 }
 
 #[test]
-fn a_block_is_written_anew_under_a_leader_that_goes_on() {
+fn rewriting_corrupt_block_does_not_depose_leader() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 7);
     sim.exclusion = Exclusion::Volume;
     sim.start(0);
-    sim.run_until_led();
-    damage(&mut sim, 1);
+    sim.run_until_leader();
+    corrupt_slot(&mut sim, 1);
     sim.start(1);
     let now = sim.now + 2 * LONGEST;
     sim.run_until(now);
@@ -133,11 +135,10 @@ fn a_block_is_written_anew_under_a_leader_that_goes_on() {
     assert!(sim.violations.is_empty(), "{:?}", sim.violations);
 }
 
-/// A voter that was stopped in good order left its block, and it now says that this was its
-/// write's number.
-fn say_seq(sim: &mut Sim<'_>, seq: u64) {
+/// Shuts a voter down cleanly, then sets the sequence number in its block to `seq`.
+fn stop_with_seq(sim: &mut Sim<'_>, seq: u64) {
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.stop(0);
     let now = sim.now + 2 * SECOND;
     sim.run_until(now);
@@ -148,14 +149,14 @@ fn say_seq(sim: &mut Sim<'_>, seq: u64) {
 }
 
 #[test]
-fn who_finds_the_greatest_number_in_its_slot_counts_from_one_and_leads() {
+fn maximum_seq_wraps_to_one_and_voter_leads() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 2, 8);
-    say_seq(&mut sim, SEQ_MAX);
+    stop_with_seq(&mut sim, SEQ_MAX);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     assert_eq!((sim.leader(), sim.terms_elected()), (Some(0), 2));
-    // Others read what it writes now, and see it live.
+    // Other voters accept its new records and see that it is live.
     sim.start(1);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
@@ -165,18 +166,18 @@ fn who_finds_the_greatest_number_in_its_slot_counts_from_one_and_leads() {
 }
 
 #[test]
-fn a_number_that_cannot_be_is_damage_like_any_other() {
+fn out_of_range_seq_counts_as_corruption() {
     for seq in [SEQ_MAX + 1, u64::MAX] {
         let mut memory = Memory::new(3);
         let mut sim = Sim::new(&mut memory, 1, 9);
-        say_seq(&mut sim, seq);
+        stop_with_seq(&mut sim, seq);
         sim.start(0);
         let now = sim.now + 3 * SECOND;
         sim.run_until(now);
         assert_eq!(role(&sim, 0), Role::Refused(Refusal::Damaged));
         sim.crash(0);
         sim.start_in(0, Slot::ALL[0], Vouched::Anyone);
-        assert_eq!(run_until_led(&mut sim), Some(0));
+        assert_eq!(run_until_leader(&mut sim), Some(0));
         assert!(sim.ballot(0).unwrap().seq < 100);
     }
 }

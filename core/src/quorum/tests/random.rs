@@ -1,18 +1,18 @@
-//! Random schedules: whatever happens, no answered commit is lost or taken for lost, and once the
-//! faults stop somebody leads.
+//! Random fault schedules. No acknowledged commit is lost or reported as lost, and a leader is
+//! elected once the faults stop.
 
 extern crate std;
 
 use super::super::Exclusion;
-use super::sim::{Counts, MS, Memory, Prey, Rng, SECOND, Sim};
+use super::sim::{Counts, MS, Memory, PauseAfter, Rng, SECOND, Sim};
 use crate::mutant::{Mutant, activate};
 use crate::tests::trials;
 use std::string::String;
 use std::vec::Vec;
 
-/// One voter that runs is enough: somebody listens within this time after the last fault. It is the
-/// longest pause after failures (4 s); or a start (1.25 s and a scan); then a failover (2 s) with
-/// the handicap of a voter that few mounts reach (1.25 s); and slow requests still under way.
+/// Time after the last fault within which a leader must listen, if at least one voter runs. It
+/// covers the maximum backoff (4 s) or a start (1.25 s and a scan), then a failover (2 s) with the
+/// claim delay of a voter that few mounts reach (1.25 s), and slow requests still in flight.
 const LIVENESS_MS: u64 = 10_000;
 
 struct Outcome {
@@ -20,7 +20,7 @@ struct Outcome {
     violations: Vec<String>,
 }
 
-/// One fault, more often than not at whoever leads.
+/// Injects one fault, more often than not into the leader.
 fn fault(sim: &mut Sim<'_>) {
     let mut node = sim.rng.below(sim.nodes.len() as u64) as usize;
     if let Some(leader) = sim.leader()
@@ -32,17 +32,17 @@ fn fault(sim: &mut Sim<'_>) {
         sim.start(node);
         return;
     }
-    // Pauses from a scheduling hiccup to a minute, at all scales alike.
+    // Pause lengths are log-uniform, from a scheduling delay to a minute.
     let scale = sim.rng.below(7);
     let pause = ((15 * MS) << (2 * scale)).min(60 * SECOND);
     let pause = sim.rng.between(pause / 2, pause);
-    let blind = !sim.clocks_are_honest && sim.rng.one_in(2);
+    let blind = !sim.clocks_count_pauses && sim.rng.one_in(2);
     let stalls_io = sim.rng.one_in(2);
     match sim.rng.below(12) {
         0 if sim.counts.crashes.is_multiple_of(2) => sim.crash(node),
         0 => sim.reboot(node),
         1 | 2 => sim.pause(node, pause, blind, stalls_io),
-        3..=5 => sim.ambush(node, Prey::Any, pause, blind, stalls_io),
+        3..=5 => sim.pause_after_write(node, PauseAfter::Any, pause, blind, stalls_io),
         6 => sim.slow(node, pause.min(5 * SECOND)),
         7 => {
             let one_in = sim.rng.between(1, 20);
@@ -54,7 +54,7 @@ fn fault(sim: &mut Sim<'_>) {
             sim.reach(node, mounts);
         }
         10 => sim.stop(node),
-        // All at once: they meet again in an election.
+        // All voters resign at once and compete in the next election.
         _ => (0..sim.nodes.len()).for_each(|node| sim.resign(node)),
     }
 }
@@ -72,9 +72,9 @@ fn schedule(seed: u64, mutant: Option<Mutant>) -> Outcome {
     let mut draw = Rng::new(seed);
     let voters = [1, 2, 2, 3, 3, 3, 5, 7][draw.below(8) as usize];
     let mut sim = Sim::new(&mut memory, voters, seed);
-    sim.hiccups = true;
+    sim.latency_spikes = true;
     sim.confirms = true;
-    sim.clocks_are_honest = !draw.one_in(3);
+    sim.clocks_count_pauses = !draw.one_in(3);
     sim.commit_every_ms = [5, 20, 100, 400][draw.below(4) as usize];
     let every = [100, 400, 1000, 2500][draw.below(4) as usize] * MS;
     for node in 0..voters {
@@ -100,12 +100,13 @@ fn schedule(seed: u64, mutant: Option<Mutant>) -> Outcome {
     Outcome { counts: sim.counts.clone(), violations: sim.violations.clone() }
 }
 
-/// No more faults, at least one voter runs: one of them leads soon.
+/// Ends all faults, ensures that at least one voter runs, and checks that a leader is elected in
+/// time.
 fn settle(sim: &mut Sim<'_>, draw: &mut Rng, seed: u64) {
     let voters = sim.nodes.len();
     let must_run = draw.below(voters as u64) as usize;
     for node in 0..voters {
-        sim.nodes[node].mend();
+        sim.nodes[node].clear_faults();
         if node == must_run || draw.one_in(2) {
             if !sim.is_up(node) || sim.nodes[node].is_leaving() {
                 sim.crash(node);
@@ -122,7 +123,7 @@ fn settle(sim: &mut Sim<'_>, draw: &mut Rng, seed: u64) {
     if late && up {
         let roles: Vec<_> =
             sim.nodes.iter().map(|node| node.voter.as_ref().map(|voter| voter.role())).collect();
-        sim.violations.push(std::format!("seed {seed}: nobody leads: {roles:?}"));
+        sim.violations.push(std::format!("seed {seed}: no leader: {roles:?}"));
     }
     sim.counts.slowest_ms = (sim.now - resumed) / MS;
 }
@@ -140,10 +141,10 @@ fn run(seeds: core::ops::Range<u64>) -> Counts {
 }
 
 #[test]
-fn random_schedules_lose_no_answered_commit() {
+fn random_schedules_lose_no_acknowledged_commit() {
     let schedules = u64::from(trials(500));
     let counts = run(0..schedules);
-    // A simulator that tests nothing shows.
+    // Check that the schedules exercised each kind of event.
     assert!(counts.elections > 2 * schedules && counts.answers > 50 * schedules);
     assert!(counts.crashes > schedules && counts.pauses > schedules);
     assert!(counts.blind_pauses > schedules / 2 && counts.io_errors > schedules);
@@ -151,7 +152,7 @@ fn random_schedules_lose_no_answered_commit() {
     assert!(rare.iter().all(|count| *count > schedules / 20) && counts.late_roots > schedules / 80);
 }
 
-/// The first violation from this seed on.
+/// Returns the first violation found, starting at seed `from`.
 fn first_violation(mutant: Mutant, from: u64) -> Option<(u64, String)> {
     (from..from + 4000).find_map(|seed| {
         let outcome = schedule(seed, Some(mutant));
@@ -159,8 +160,8 @@ fn first_violation(mutant: Mutant, from: u64) -> Option<(u64, String)> {
     })
 }
 
-/// The search begins shortly before a seed known to catch the mutant, and goes on when a change to
-/// the schedules has moved it.
+/// Each search starts shortly before a seed known to catch the mutant, and continues past it in
+/// case the schedules have changed.
 #[test]
 fn each_mutant_is_caught_by_some_seed() {
     for (mutant, from) in [

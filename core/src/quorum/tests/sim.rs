@@ -1,14 +1,15 @@
-//! Voters and their owners over one simulated disk, in virtual time.
+//! A simulation of voters and their owners on one shared disk, in virtual time.
 //!
-//! * A write is seen by others at a random moment between its submission and the end of a flush
-//!   submitted after its completion: the hosts' caches are as unhelpful as they may be. A node sees
-//!   its own completed writes. A read shows the disk of one moment between submission and
+//! * A write becomes visible to other nodes at a random time between its submission and the
+//!   completion of a flush submitted after it completed. This models worst-case host caches. A node
+//!   sees its own completed writes. A read samples the disk at one instant between submission and
 //!   completion.
-//! * A crash loses what was not flushed, writes it, or tears it at a sector. A stopped node's
-//!   completions, and if so drawn its requests in flight, stand still until it goes on.
-//! * Clocks run up to 5 % fast or slow. A *blind* pause is one the node's clock does not show.
-//! * The owner of a voter is a register of commits as Z2 and Z6 ask: a ring of 32 pairs of roots, a
-//!   leader writes only its own round's, readers take the highest term and commit of all.
+//! * In a crash, each unflushed write is lost, applied, or torn at sector boundaries. A paused node
+//!   receives no completions until it resumes, and its requests in flight may stall too.
+//! * Clocks run up to 5% fast or slow. A *blind* pause is one that the node's clock does not count.
+//! * A voter's owner is modelled as a register of commits: a ring of 32 pairs of roots. A leader
+//!   writes only the pair of its round, and readers pick the root with the highest term and commit
+//!   number.
 
 extern crate std;
 
@@ -32,7 +33,7 @@ pub(super) const VOLUME: Volume = Volume { fsid: 7, crc_seed: 0x5eed };
 pub(super) const BASE: BlockNo = BlockNo(18);
 pub(super) const MS: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1000 * MS;
-/// Rounds after which a pair of the ring comes round again.
+/// Number of rounds after which a pair of the ring is reused.
 const RING: u64 = 32;
 const REGION_BYTES: usize = (SLOTS + 4) * BLOCK_BYTES;
 
@@ -67,7 +68,7 @@ impl Rng {
 #[repr(align(4096))]
 struct Region([MaybeUninit<u8>; REGION_BYTES]);
 
-/// Where the voters of one run live, each start of one in a region of its own.
+/// Memory for the voters of one run. Each start of a voter uses its own region.
 pub(super) struct Memory(Vec<Region>);
 
 impl Memory {
@@ -76,7 +77,7 @@ impl Memory {
     }
 }
 
-/// What happened, so that a run that tested nothing shows.
+/// Event counts, used to detect a run that exercised nothing.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Counts {
     pub(super) elections: u64,
@@ -120,7 +121,7 @@ impl Counts {
     }
 }
 
-/// A root: a commit, and the one it was made from.
+/// A root: its term, its commit number, and its index in `Sim::parents`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Root {
     term: Term,
@@ -155,7 +156,7 @@ struct Cached {
     data: Data,
     completed: bool,
     submitted: u64,
-    /// Elections there had been.
+    /// Number of elections before the write was submitted.
     elections: u64,
     answers: u64,
 }
@@ -163,7 +164,7 @@ struct Cached {
 struct InFlight<'m> {
     op: Op<'m>,
     fails: bool,
-    /// What a read saw.
+    /// The data that a read sampled.
     saw: Option<Saw>,
     covers: Vec<u64>,
 }
@@ -189,16 +190,16 @@ enum Step {
     Checking(CheckToken),
 }
 
-/// What becomes of the reads of a node.
+/// The fault injected into a node's reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reads {
     Fail,
     Hang,
 }
 
-/// The write after which a node is to be stopped.
+/// The kind of write after which a node is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prey {
+pub(super) enum PauseAfter {
     Any,
     Root,
     Own,
@@ -209,9 +210,9 @@ struct Owner {
     step: Step,
     tip: Root,
     new: Root,
-    /// Requests out.
+    /// Number of requests in flight.
     out: usize,
-    /// No new work; resign once all has ended and was flushed.
+    /// Start no new work, and resign once all I/O has completed and been flushed.
     draining: bool,
     flushed: bool,
     declared: bool,
@@ -223,11 +224,11 @@ pub(super) struct Node<'m> {
     paused_until: u64,
     blind: bool,
     stalls_io: bool,
-    /// Added to a delay of each request until then.
+    /// Requests get an extra delay until this time.
     slow_until: u64,
-    /// Its reads of the voters' blocks end like this until then.
+    /// Reads of the quorum blocks suffer this fault until this time.
     reads_until: (u64, Reads),
-    /// Requests fail until then, one in this many.
+    /// One in `errors_one_in` requests fails until this time.
     errors_until: u64,
     errors_one_in: u64,
     offset: u64,
@@ -241,17 +242,17 @@ pub(super) struct Node<'m> {
     pub(super) listening: Option<Term>,
     pub(super) mounts: u32,
     pub(super) host: u8,
-    /// How often its host was booted anew.
+    /// Number of reboots of the node's host.
     pub(super) boots: u8,
     stopping: bool,
-    /// Requests its voter has submitted.
+    /// Number of requests that the node's voter has submitted.
     pub(super) requests: u64,
-    ambush: Option<(Prey, u64, bool, bool)>,
+    pause_after_write: Option<(PauseAfter, u64, bool, bool)>,
 }
 
 impl Node<'_> {
     pub(super) fn local(&self, t: u64) -> Instant {
-        // A clock that does not show the pause stands still in it.
+        // The clock is stopped during a blind pause.
         let t = if self.blind { t.max(self.paused_until) } else { t } - self.lost;
         let drift = i128::from(t) * i128::from(self.ppm) / 1_000_000;
         Instant(self.offset + (i128::from(t) + drift) as u64)
@@ -264,9 +265,9 @@ impl Node<'_> {
 }
 
 impl Node<'_> {
-    /// No more slow or failing requests.
-    pub(super) fn mend(&mut self) {
-        self.ambush = None;
+    /// Stops injecting slow and failing requests.
+    pub(super) fn clear_faults(&mut self) {
+        self.pause_after_write = None;
         self.slow_until = 0;
         self.reads_until.0 = 0;
         self.errors_until = 0;
@@ -276,7 +277,7 @@ impl Node<'_> {
         self.paused_until
     }
 
-    /// Whether it was told to stop.
+    /// Returns true if the node was asked to shut down.
     pub(super) fn is_leaving(&self) -> bool {
         self.stopping
     }
@@ -293,29 +294,30 @@ pub(super) struct Sim<'m> {
     /// The super block.
     volume: Block,
     head: [Block; 2],
-    /// When something else took the volume's place.
+    /// Time at which the volume was overwritten.
     replaced_at: Option<u64>,
-    /// Writes of voters that were submitted after that, by some that could have seen it.
-    pub(super) strays: u64,
+    /// Voter writes submitted late enough after `replaced_at` that a device check would have
+    /// prevented them.
+    pub(super) stray_writes: u64,
     roots: Vec<Option<Root>>,
     parents: Vec<usize>,
     pub(super) nodes: Vec<Node<'m>>,
     voters: Slots,
     pub(super) timing: Timing,
     pub(super) counts: Counts,
-    /// Whether a node's clock shows all of its pauses: then leases exclude each other.
-    pub(super) clocks_are_honest: bool,
+    /// True if clocks count all pauses, in which case leases must not overlap.
+    pub(super) clocks_count_pauses: bool,
     pub(super) commit_every_ms: u64,
-    /// How far the lock reaches that keeps one node out of another's slot.
+    /// The scope of the lock that keeps a node out of another node's slot.
     pub(super) exclusion: Exclusion,
-    /// Whether one request in 500 takes long for no reason.
-    pub(super) hiccups: bool,
-    /// Whoever reads this slot's block waits half a minute for an error.
+    /// If true, one request in 500 has a random long delay.
+    pub(super) latency_spikes: bool,
+    /// Reads of this slot's block fail after half a minute.
     pub(super) stuck: Option<usize>,
-    /// Whether owners say which commits were confirmed, and ask what was lost: nothing is.
+    /// If true, owners report confirmed commits and check for lost roots, which must not occur.
     pub(super) confirms: bool,
     elected: BTreeMap<Term, (usize, u64)>,
-    /// The roots leaders have started from.
+    /// The root from which each leader started.
     starts: Vec<(Term, usize)>,
     answered: Vec<(Term, usize)>,
     pub(super) violations: Vec<String>,
@@ -353,7 +355,7 @@ impl<'m> Sim<'m> {
                 boots: 0,
                 stopping: false,
                 requests: 0,
-                ambush: None,
+                pause_after_write: None,
             })
             .collect();
         let all = Slot::ALL[..voters].iter().fold(Slots::NONE, |slots, slot| slots.with(*slot));
@@ -372,7 +374,7 @@ impl<'m> Sim<'m> {
             },
             head: [Block::ZERO; 2],
             replaced_at: None,
-            strays: 0,
+            stray_writes: 0,
             roots: {
                 let mut roots = vec![None; 2 * RING as usize];
                 roots[0] = Some(Root { term: Term::NONE, commit: 0, id: 0 });
@@ -383,10 +385,10 @@ impl<'m> Sim<'m> {
             voters: all,
             timing: Timing::NORMAL,
             counts: Counts::default(),
-            clocks_are_honest: true,
+            clocks_count_pauses: true,
             commit_every_ms: 100,
             exclusion: Exclusion::Host,
-            hiccups: false,
+            latency_spikes: false,
             stuck: None,
             confirms: false,
             elected: BTreeMap::new(),
@@ -405,7 +407,7 @@ impl<'m> Sim<'m> {
         self.start_in(node, Slot::ALL[node], Vouched::Nothing)
     }
 
-    /// Starts the node in a slot; `false` when the memory for starts is used up.
+    /// Starts the node in `slot`. Returns false if no memory region is left.
     pub(super) fn start_in(&mut self, node: usize, slot: Slot, vouched: Vouched) -> bool {
         let Some(region) = self.memory.next() else { return false };
         let config = Config {
@@ -448,7 +450,7 @@ impl<'m> Sim<'m> {
         self.nodes[node].voter.is_some()
     }
 
-    /// The node is gone at once. What it had not flushed is lost, or written, or torn.
+    /// Kills the node. Each unflushed write is lost, applied or torn.
     pub(super) fn crash(&mut self, node: usize) {
         let it = &mut self.nodes[node];
         it.voter = None;
@@ -463,7 +465,7 @@ impl<'m> Sim<'m> {
         it.slow_until = 0;
         it.reads_until.0 = 0;
         it.errors_until = 0;
-        it.ambush = None;
+        it.pause_after_write = None;
         it.start += 1;
         self.counts.crashes += 1;
         for cached in std::mem::take(&mut self.nodes[node].cache) {
@@ -475,7 +477,7 @@ impl<'m> Sim<'m> {
         }
     }
 
-    /// The same of the whole host.
+    /// Kills the node and reboots its host.
     pub(super) fn reboot(&mut self, node: usize) {
         self.crash(node);
         self.nodes[node].boots += 1;
@@ -498,7 +500,7 @@ impl<'m> Sim<'m> {
         self.apply(&Cached { data: torn, ..*cached });
     }
 
-    /// The node stands still. Its requests in flight do too, if `stalls_io`.
+    /// Pauses the node. If `stalls_io` is set, its requests in flight stall too.
     pub(super) fn pause(&mut self, node: usize, length: u64, blind: bool, stalls_io: bool) {
         let it = &mut self.nodes[node];
         if it.paused_until > self.now {
@@ -514,24 +516,24 @@ impl<'m> Sim<'m> {
         }
     }
 
-    /// The node is stopped right after it submits its next write of this kind.
-    pub(super) fn ambush(
+    /// Pauses the node right after it submits its next write of the given kind.
+    pub(super) fn pause_after_write(
         &mut self,
         node: usize,
-        prey: Prey,
+        trigger: PauseAfter,
         length: u64,
         blind: bool,
         stalls_io: bool,
     ) {
-        self.nodes[node].ambush = Some((prey, length, blind, stalls_io));
+        self.nodes[node].pause_after_write = Some((trigger, length, blind, stalls_io));
     }
 
     pub(super) fn slow(&mut self, node: usize, length: u64) {
         self.nodes[node].slow_until = self.now + length;
     }
 
-    /// Only what it reads of the voters' blocks ends like this.
-    pub(super) fn spoil_reads(&mut self, node: usize, length: u64, how: Reads) {
+    /// Injects a fault into the node's reads of the quorum blocks only.
+    pub(super) fn fail_reads(&mut self, node: usize, length: u64, how: Reads) {
         self.nodes[node].reads_until = (self.now + length, how);
     }
 
@@ -540,7 +542,7 @@ impl<'m> Sim<'m> {
         self.nodes[node].errors_one_in = one_in;
     }
 
-    /// The owner ends its term as soon as what it has in flight has ended.
+    /// Makes the owner resign as soon as its I/O in flight has ended.
     pub(super) fn resign(&mut self, node: usize) {
         if let Some(owner) = &mut self.nodes[node].owner {
             owner.draining = true;
@@ -564,7 +566,7 @@ impl<'m> Sim<'m> {
         self.nodes[node].paused_until <= self.now && self.may_act(node)
     }
 
-    /// The node that runs and may act now, by its own clock.
+    /// Returns the running node that may act now according to its own clock.
     pub(super) fn leader(&self) -> Option<usize> {
         (0..self.nodes.len()).find(|node| self.acts(*node))
     }
@@ -589,45 +591,47 @@ impl<'m> Sim<'m> {
         self.answered.iter().filter(|(by, _)| *by == term).count()
     }
 
-    /// What the slot's block says on the disk.
+    /// Returns the record in the slot's block on the disk.
     pub(super) fn ballot(&self, slot: usize) -> Option<Ballot> {
         parse(&self.blocks[slot], &VOLUME, BASE, Slot::ALL[slot]).unwrap()
     }
 
-    pub(super) fn has_noticed(&self, node: usize, notice: Notice) -> bool {
+    pub(super) fn has_notice(&self, node: usize, notice: Notice) -> bool {
         self.nodes[node].notices.iter().any(|(_, seen)| *seen == notice)
     }
 
-    /// Puts a root of this term on the disk, as if a leader had made it that nobody knows of.
-    pub(super) fn plant_root(&mut self, term: Term) {
+    /// Writes a root of `term` to the disk, as if from a leader that the quorum blocks do not
+    /// record.
+    pub(super) fn inject_root(&mut self, term: Term) {
         let id = self.parents.len();
         self.parents.push(0);
         self.roots[2 * (term.round() % RING) as usize] = Some(Root { term, commit: 1, id });
     }
 
-    /// The device is given to something else, which leaves such blocks everywhere.
+    /// Overwrites the super block and the quorum area with copies of `by`, as if the device had
+    /// been reformatted.
     pub(super) fn replace_volume(&mut self, by: &Block) {
         self.blocks.fill(by.clone());
         self.volume = by.clone();
         self.replaced_at = Some(self.now);
     }
 
-    /// Another writes his label into this block of the head, and nothing else.
+    /// Writes a foreign label into head block `at` and changes nothing else.
     pub(super) fn label(&mut self, at: usize) {
         self.head[at] = Block([0x5a; BLOCK_BYTES]);
         self.replaced_at = Some(self.now);
     }
 
-    /// The roots of this term rot.
+    /// Destroys the roots of `term`.
     pub(super) fn lose_roots(&mut self, term: Term) {
         let pair = (term.round() % RING) as usize;
         self.roots[2 * pair..2 * pair + 2].fill(None);
     }
 
-    /// Runs until somebody listens.
-    pub(super) fn run_until_led(&mut self) -> usize {
+    /// Runs until a leader listens.
+    pub(super) fn run_until_leader(&mut self) -> usize {
         let end = self.now + 10 * SECOND;
-        assert!(!self.run_while(end, |sim| sim.listening().is_none()), "nobody leads");
+        assert!(!self.run_while(end, |sim| sim.listening().is_none()), "no leader was elected");
         self.listening().unwrap()
     }
 
@@ -636,13 +640,13 @@ impl<'m> Sim<'m> {
         it.voter.as_ref().is_some_and(|voter| voter.may_act(it.local(self.now)))
     }
 
-    /// Runs until this time.
+    /// Runs until time `end`.
     pub(super) fn run_until(&mut self, end: u64) {
         while self.run_event(end) {}
         self.now = end;
     }
 
-    /// Runs until the condition holds; `false` if it did not until this time.
+    /// Runs while `go_on` holds, at most until time `end`. Returns true if it still holds then.
     pub(super) fn run_while(&mut self, end: u64, go_on: impl Fn(&Sim<'m>) -> bool) -> bool {
         while go_on(self) {
             if !self.run_event(end) {
@@ -661,7 +665,7 @@ impl<'m> Sim<'m> {
         }
         self.now = self.now.max(at);
         self.events_run += 1;
-        assert!(self.events_run < 1_000_000, "something spins");
+        assert!(self.events_run < 1_000_000, "event limit exceeded: busy loop");
         match event {
             Event::Timer(node, start) => {
                 let it = &self.nodes[node];
@@ -692,21 +696,21 @@ impl<'m> Sim<'m> {
         let it = &mut self.nodes[node];
         it.requests += u64::from(matches!(op, Op::Voter(_)));
         let read = match &op {
-            // That of the super block is none of the voters' blocks.
+            // The super block is not a quorum block.
             Op::Voter(BlockRequest { op: BlockOp::Read(at, _), .. }) => at.0.checked_sub(BASE.0),
             _ => None,
         };
         let is_read = read.is_some();
         let is_stuck = is_read && read == self.stuck.map(|slot| slot as u64);
-        let (spoilt, how) = (is_read && it.reads_until.0 > self.now, it.reads_until.1);
+        let (is_faulty, how) = (is_read && it.reads_until.0 > self.now, it.reads_until.1);
         let fails = it.errors_until > self.now && self.rng.one_in(it.errors_one_in)
-            || spoilt && how == Reads::Fail
+            || is_faulty && how == Reads::Fail
             || is_stuck;
-        let hangs = if spoilt && how == Reads::Hang { it.reads_until.0 - self.now } else { 0 };
+        let hangs = if is_faulty && how == Reads::Hang { it.reads_until.0 - self.now } else { 0 };
         let hangs = if is_stuck { 30 * SECOND } else { hangs };
         let slow = it.slow_until > self.now;
         let mut delay = self.rng.between(MS / 5, 3 * MS);
-        if slow || self.hiccups && self.rng.one_in(500) {
+        if slow || self.latency_spikes && self.rng.one_in(500) {
             delay += self.rng.below(1200 * MS);
         }
         let complete = self.now + delay + hangs;
@@ -725,9 +729,9 @@ impl<'m> Sim<'m> {
         };
         let is_own = matches!(write, Some(Data::Claim(..)));
         let is_root = matches!(write, Some(Data::Root(..)));
-        // A look takes a few milliseconds, and may have seen what was there before.
+        // A device check takes a few milliseconds and may have read the old contents.
         let could_know = self.replaced_at.is_some_and(|at| self.now > at + 5 * MS);
-        self.strays += u64::from(is_own && could_know);
+        self.stray_writes += u64::from(is_own && could_know);
         if let Some(data) = write {
             let dropped = fails && self.rng.one_in(2);
             if !dropped {
@@ -747,15 +751,15 @@ impl<'m> Sim<'m> {
         self.nodes[node].ops.insert(id, flight);
         self.schedule(effect, Event::Effect(node, start, id));
         self.schedule(complete, Event::Complete(node, start, id));
-        if let Some((prey, length, blind, stalls_io)) = self.nodes[node].ambush
-            && (is_root && prey != Prey::Own || is_own && prey != Prey::Root)
+        if let Some((trigger, length, blind, stalls_io)) = self.nodes[node].pause_after_write
+            && (is_root && trigger != PauseAfter::Own || is_own && trigger != PauseAfter::Root)
         {
-            self.nodes[node].ambush = None;
+            self.nodes[node].pause_after_write = None;
             self.pause(node, length, blind, stalls_io);
         }
     }
 
-    /// A write reaches the disk, or a read looks at it.
+    /// Applies a write to the disk, or samples the disk for a read.
     fn on_effect(&mut self, node: usize, start: u64, op: u64) {
         let it = &self.nodes[node];
         if it.start != start {
@@ -767,10 +771,10 @@ impl<'m> Sim<'m> {
             return;
         }
         self.land(node, op);
-        self.look(node, op);
+        self.sample(node, op);
     }
 
-    fn look(&mut self, node: usize, op: u64) {
+    fn sample(&mut self, node: usize, op: u64) {
         let Some(flight) = self.nodes[node].ops.get(&op) else { return };
         if flight.saw.is_some() {
             return;
@@ -800,7 +804,7 @@ impl<'m> Sim<'m> {
         self.nodes[node].ops.get_mut(&op).unwrap().saw = Some(saw);
     }
 
-    /// A cached write reaches the disk, after the earlier ones to its place.
+    /// Applies a cached write to the disk. It supersedes earlier cached writes to the same block.
     fn land(&mut self, node: usize, op: u64) {
         let cache = &mut self.nodes[node].cache;
         let Some(index) = cache.iter().position(|cached| cached.op == op) else { return };
@@ -844,7 +848,7 @@ impl<'m> Sim<'m> {
             self.schedule(at, Event::Complete(node, start, op));
             return;
         }
-        self.look(node, op);
+        self.sample(node, op);
         let it = &mut self.nodes[node];
         let flight = it.ops.remove(&op).unwrap();
         if !flight.fails {
@@ -855,7 +859,7 @@ impl<'m> Sim<'m> {
         if let Some(cached) = self.nodes[node].cache.iter_mut().find(|cached| cached.op == op) {
             cached.completed = true;
             if flight.fails {
-                // What failed is not heard of later.
+                // A failed request has no later effect.
                 self.land(node, op);
             }
         }
@@ -881,7 +885,7 @@ impl<'m> Sim<'m> {
         self.drive(node);
     }
 
-    /// Lets the node do what it can, and notes when it wants to be called again.
+    /// Runs the node until it has no more work, then schedules its timer.
     fn drive(&mut self, node: usize) {
         while self.nodes[node].paused_until <= self.now {
             let now = self.nodes[node].local(self.now);
@@ -895,7 +899,7 @@ impl<'m> Sim<'m> {
             }
             let voter = self.nodes[node].voter.as_mut().unwrap();
             match voter.poll_request(now) {
-                // How long a look takes, and whether it fails, is drawn for the super block alone.
+                // Only the super block read of a device check gets a random latency and errors.
                 Some(BlockRequest { tag, op: BlockOp::Read(at @ BlockNo(0..2), block) }) => {
                     block.clone_from(&self.head[at.0 as usize]);
                     let op = BlockOp::Read(at, block);
@@ -964,9 +968,9 @@ impl<'m> Sim<'m> {
         self.counts.elections += 1;
         let start = self.nodes[node].start;
         if let Some(before) = self.elected.insert(term, (node, start)) {
-            self.violation(&format!("term {term} of {node} was {before:?}'s"));
+            self.violation(&format!("term {term} of node {node} was already held by {before:?}"));
         }
-        if self.clocks_are_honest {
+        if self.clocks_count_pauses {
             for other in 0..self.nodes.len() {
                 if other != node && self.may_act(other) {
                     let theirs = self.term(other);
@@ -1081,7 +1085,7 @@ impl<'m> Sim<'m> {
             self.nodes[node].voter.as_mut().unwrap().commit_confirmed(commit);
         }
         self.counts.answers += 1;
-        if self.clocks_are_honest
+        if self.clocks_count_pauses
             && let Some((later, _)) = self.answered.iter().find(|(by, _)| *by > term).copied()
         {
             self.violation(&format!("{term} answered after {later} had"));
@@ -1094,7 +1098,7 @@ impl<'m> Sim<'m> {
         self.answered.push((term, id));
     }
 
-    /// Whether no root of a term so early that it shares a pair with this one can still land.
+    /// Returns true if no root of an earlier term that shares this term's pair can still land.
     fn is_ring_proven(&self, term: Term) -> bool {
         let early = |cached: &Cached| match &cached.data {
             Data::Root(_, Some(root)) => root.term.round() + RING <= term.round(),
@@ -1103,14 +1107,14 @@ impl<'m> Sim<'m> {
         !self.nodes.iter().any(|node| node.cache.iter().any(early))
     }
 
-    /// The owner ends its term, and waits for a transfer that never ends.
+    /// Makes the owner end its term and wait for an I/O that never completes.
     pub(super) fn hang(&mut self, node: usize) {
         self.nodes[node].listening = None;
         let owner = self.nodes[node].owner.as_mut().unwrap();
         (owner.draining, owner.out) = (true, owner.out + 1);
     }
 
-    /// The owner's next action; `true` if there may be another.
+    /// Performs the owner's next action. Returns true if there may be another.
     fn step_owner(&mut self, node: usize) -> bool {
         let may_act = self.may_act(node);
         let it = &mut self.nodes[node];

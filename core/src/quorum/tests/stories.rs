@@ -1,9 +1,9 @@
-//! Each test tells the story of one failure.
+//! Scripted scenarios, each covering one failure.
 
 extern crate std;
 
 use super::super::*;
-use super::sim::{BASE, MS, Memory, Prey, Reads, SECOND, Sim, VOLUME};
+use super::sim::{BASE, MS, Memory, PauseAfter, Reads, SECOND, Sim, VOLUME};
 use crate::format::block::{Magic, Volume, seal};
 use crate::format::layout::SUPER_BLKNO;
 use crate::format::quorum::{Ballot, ROUND_MAX, Slot, State, parse};
@@ -22,16 +22,17 @@ fn state(sim: &Sim<'_>, slot: usize) -> State {
 }
 
 #[test]
-fn one_voter_alone_leads_and_says_so_in_order() {
+fn single_voter_writes_elected_then_listening() {
     let mut memory = Memory::new(1);
     let mut sim = Sim::new(&mut memory, 1, 1);
     sim.start(0);
     assert!(!sim.run_while(5 * SECOND, |sim| sim.term(0).is_none()));
-    // Elected is on the disk before the owner hears of it, and Listening only once it accepts.
+    // `Elected` is on the disk before the owner is notified. `Listening` is written only once the
+    // owner accepts connections.
     let elected = sim.ballot(0).unwrap();
     assert_eq!(elected.state, State::Elected);
     assert_eq!(elected.endpoint, None);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     let listening = sim.ballot(0).unwrap();
     assert_eq!((listening.state, listening.term), (State::Listening, elected.term));
     assert_eq!(listening.seq, elected.seq + 1);
@@ -45,13 +46,13 @@ fn a_killed_leader_is_replaced_well_within_three_seconds() {
         let mut memory = Memory::new(7);
         let mut sim = Sim::new(&mut memory, 3, seed);
         (0..3).for_each(|node| assert!(sim.start(node)));
-        let first = sim.run_until_led();
+        let first = sim.run_until_leader();
         let term = sim.term(first).unwrap();
         let after = sim.now + seed * 37 * MS;
         sim.run_until(after);
         sim.crash(first);
         let killed = sim.now;
-        let second = sim.run_until_led();
+        let second = sim.run_until_leader();
         assert!(sim.term(second).unwrap() > term);
         slowest = slowest.max(sim.now - killed);
     }
@@ -64,12 +65,12 @@ fn a_clean_hand_over_does_not_wait_for_the_lease() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, 4);
     (0..3).for_each(|node| assert!(sim.start(node)));
-    let first = sim.run_until_led();
+    let first = sim.run_until_leader();
     let now = sim.now + 700 * MS;
     sim.run_until(now);
     sim.resign(first);
     let resigned = sim.now;
-    let second = sim.run_until_led();
+    let second = sim.run_until_leader();
     assert_ne!(first, second);
     assert!(sim.now - resigned < LEASE, "{} ms", (sim.now - resigned) / MS);
     assert_eq!(state(&sim, first), State::Resigned);
@@ -80,46 +81,46 @@ fn voters_stop_in_any_order_without_waiting_for_each_other() {
     let mut memory = Memory::new(4);
     let mut sim = Sim::new(&mut memory, 3, 5);
     (0..3).for_each(|node| assert!(sim.start(node)));
-    let leader = sim.run_until_led();
+    let leader = sim.run_until_leader();
     let order = [(leader + 1) % 3, leader, (leader + 2) % 3];
     for node in order {
         sim.stop(node);
         let deadline = sim.now + 500 * MS;
-        assert!(!sim.run_while(deadline, |sim| !sim.has_noticed(node, Notice::Stopped(Ok(())))));
+        assert!(!sim.run_while(deadline, |sim| !sim.has_notice(node, Notice::Stopped(Ok(())))));
         assert_eq!(role(&sim, node), Role::Stopped);
         assert_eq!(state(&sim, node), State::Stopped);
     }
     let requests = sim.nodes[leader].requests;
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    assert_eq!(sim.nodes[leader].requests, requests, "a stopped voter is silent");
-    // The next start finds nobody to wait for but its own watch.
+    assert_eq!(sim.nodes[leader].requests, requests, "a stopped voter submits no requests");
+    // The next start waits only for its own observation period.
     sim.crash(leader);
     sim.start(leader);
     let started = sim.now;
-    sim.run_until_led();
+    sim.run_until_leader();
     assert!(sim.now - started < 2500 * MS);
 }
 
-/// A write that was under way when it was told to stop is not its attempt to say so.
+/// A write that was already in flight at shutdown does not count as the attempt to write `Stopped`.
 #[test]
-fn a_renewal_that_fails_after_the_stop_is_followed_by_what_was_to_be_said() {
+fn stopped_record_is_written_after_in_flight_renewal_fails() {
     for seed in 0..20 {
         let mut memory = Memory::new(1);
         let mut sim = Sim::new(&mut memory, 1, seed);
         sim.commit_every_ms = 1_000_000;
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         let now = sim.now + SECOND;
         sim.run_until(now);
         sim.fail_io(0, SECOND, 1);
         let (requests, end) = (sim.nodes[0].requests, sim.now + SECOND);
         assert!(!sim.run_while(end, |sim| sim.nodes[0].requests == requests));
-        sim.nodes[0].mend();
+        sim.nodes[0].clear_faults();
         sim.stop(0);
         let now = sim.now + 100 * MS;
         sim.run_until(now);
-        assert!(sim.has_noticed(0, Notice::Stopped(Ok(()))), "seed {seed}");
+        assert!(sim.has_notice(0, Notice::Stopped(Ok(()))), "seed {seed}");
         assert_eq!(state(&sim, 0), State::Stopped);
     }
 }
@@ -129,7 +130,7 @@ fn the_same_slot_on_two_hosts_is_refused_and_nothing_is_written() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 6);
     sim.start(0);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     sim.start_in(1, Slot::ALL[0], Vouched::Anyone);
     let incarnation = sim.ballot(0).unwrap().incarnation;
     let end = sim.now + 3 * SECOND;
@@ -143,13 +144,13 @@ fn the_same_slot_on_two_hosts_is_refused_and_nothing_is_written() {
 }
 
 #[test]
-fn a_slot_moves_to_another_host_only_when_its_last_user_is_proven_gone() {
+fn slot_moves_to_another_host_only_after_last_user_is_fenced() {
     let mut memory = Memory::new(4);
     let mut sim = Sim::new(&mut memory, 2, 7);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     let last = sim.ballot(0).unwrap();
-    // Its host is stopped, with writes in flight that will reach the slot's block a minute later.
+    // The host is paused with writes in flight that will reach the slot's block a minute later.
     sim.pause(0, 60 * SECOND, false, true);
     sim.start_in(1, Slot::ALL[0], Vouched::Nothing);
     let now = sim.now + 5 * SECOND;
@@ -157,11 +158,11 @@ fn a_slot_moves_to_another_host_only_when_its_last_user_is_proven_gone() {
     let Ballot { incarnation, host, .. } = last;
     assert_eq!(role(&sim, 1), Role::Refused(Refusal::Unproven { incarnation, host }));
     assert_eq!(sim.ballot(0).unwrap().incarnation, incarnation, "nothing was written");
-    // The operator switches it off and says so.
+    // The operator powers the host off and confirms that.
     sim.crash(0);
     sim.crash(1);
     sim.start_in(1, Slot::ALL[0], Vouched::Gone(incarnation));
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     assert!(sim.term(1).unwrap() > last.term);
 }
 
@@ -170,21 +171,21 @@ fn a_rebooted_host_takes_its_slot_back_by_itself() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 1, 8);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     let term = sim.term(0).unwrap();
     sim.reboot(0);
     sim.start(0);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     assert!(sim.term(0).unwrap() > term);
 }
 
 #[test]
-fn a_voter_killed_in_office_is_back_at_once_in_the_same_boot_and_watches_after_another() {
+fn killed_leader_skips_observation_only_in_same_boot() {
     for seed in 0..20 {
         let mut memory = Memory::new(3);
         let mut sim = Sim::new(&mut memory, 1, seed);
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         for (reboots, least, most) in [(false, 0, 400), (true, 1200, 2500)] {
             let term = sim.term(0).unwrap();
             if reboots {
@@ -194,7 +195,7 @@ fn a_voter_killed_in_office_is_back_at_once_in_the_same_boot_and_watches_after_a
             }
             let killed = sim.now;
             sim.start(0);
-            assert_eq!(sim.run_until_led(), 0);
+            assert_eq!(sim.run_until_leader(), 0);
             assert!(sim.term(0).unwrap() > term);
             let took = (sim.now - killed) / MS;
             assert!((least..most).contains(&took), "{took} ms");
@@ -204,14 +205,14 @@ fn a_voter_killed_in_office_is_back_at_once_in_the_same_boot_and_watches_after_a
 }
 
 #[test]
-fn a_voter_whose_lock_reaches_as_far_as_the_volume_starts_and_comes_back_at_once() {
+fn voter_with_volume_lock_starts_and_restarts_without_waiting() {
     for seed in 0..20 {
         let mut memory = Memory::new(3);
         let mut sim = Sim::new(&mut memory, 2, seed);
         sim.exclusion = Exclusion::Volume;
         let started = sim.now;
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         assert!(sim.now - started < 60 * MS, "{} ms", (sim.now - started) / MS);
         sim.stop(0);
         let now = sim.now + 500 * MS;
@@ -219,20 +220,20 @@ fn a_voter_whose_lock_reaches_as_far_as_the_volume_starts_and_comes_back_at_once
         assert_eq!(state(&sim, 0), State::Stopped);
         sim.reboot(0);
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         assert!(sim.now - now < 60 * MS, "{} ms", (sim.now - now) / MS);
-        // The lease of another slot is waited for all the same.
+        // The voter still waits for the lease of another slot.
         sim.crash(0);
         let killed = sim.now;
         sim.start(1);
-        assert_eq!(sim.run_until_led(), 1);
+        assert_eq!(sim.run_until_leader(), 1);
         assert!(sim.now - killed > LEASE);
         assert!(sim.violations.is_empty(), "{:?}", sim.violations);
     }
 }
 
-/// Two hosts are told to use one slot, the second this much later: how many terms were held, how
-/// many of the hosts were refused, and whether all was well.
+/// Starts two hosts in one slot, the second after a delay of `later`. Returns the number of terms
+/// elected, the number of hosts refused, and whether there were no violations.
 fn two_hosts_in_one_slot(later: u64, seed: u64, exclusion: Exclusion) -> (usize, usize, bool) {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, seed);
@@ -248,23 +249,23 @@ fn two_hosts_in_one_slot(later: u64, seed: u64, exclusion: Exclusion) -> (usize,
 }
 
 #[test]
-fn of_two_hosts_that_start_in_one_blank_slot_one_is_refused() {
+fn one_of_two_hosts_starting_in_same_blank_slot_is_refused() {
     for seed in 0..200 {
-        // From the same moment to long after the first one leads.
+        // The delay ranges from zero to long after the first host has become leader.
         let later = seed * seed * MS / 20;
         let outcome = two_hosts_in_one_slot(later, seed, Exclusion::Host);
         assert_eq!(outcome, (1, 1, true), "{} ms later", later / MS);
     }
-    let lied = |seed: u64| !two_hosts_in_one_slot(seed * MS / 10, seed, Exclusion::Volume).2;
-    assert!((0..200).any(lied), "a lock that reaches less far than it is said to harms nobody");
+    let is_violated = |seed: u64| !two_hosts_in_one_slot(seed * MS / 10, seed, Exclusion::Volume).2;
+    assert!((0..200).any(is_violated), "an overstated lock scope caused no violation");
 }
 
 #[test]
-fn a_copy_of_a_host_is_another_host_as_long_as_the_first_one_runs() {
+fn cloned_host_is_refused_while_original_runs() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 21);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.nodes[1].host = sim.nodes[0].host;
     sim.nodes[1].boots = 7;
     sim.start_in(1, Slot::ALL[0], Vouched::Nothing);
@@ -274,25 +275,25 @@ fn a_copy_of_a_host_is_another_host_as_long_as_the_first_one_runs() {
     assert_eq!(sim.leader(), Some(0));
 }
 
-/// A leader is stopped for a minute just after it has submitted a root, and all it has in flight
-/// with it. Its successor commits. Then the leader wakes, and its writes land.
+/// Pauses a leader and its I/O in flight for a minute, just after it has submitted a root. Its
+/// successor commits. Then the old leader resumes and its writes land.
 fn minute_long_pause(blind: bool, mutant: Option<Mutant>) -> std::vec::Vec<std::string::String> {
     let mut memory = Memory::new(2);
     activate(mutant);
     let mut sim = Sim::new(&mut memory, 2, 9);
-    sim.clocks_are_honest = !blind;
+    sim.clocks_count_pauses = !blind;
     sim.commit_every_ms = 20;
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     let joined = sim.now + 3 * SECOND;
     sim.run_until(joined);
     let old = sim.term(0).unwrap();
-    sim.ambush(0, Prey::Root, 60 * SECOND, blind, true);
+    sim.pause_after_write(0, PauseAfter::Root, 60 * SECOND, blind, true);
     let paused = sim.now + 200 * MS;
     sim.run_until(paused);
     let answered = sim.answers_of(old);
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     let new = sim.term(1).unwrap();
     let woken = sim.now + 63 * SECOND;
     sim.run_until(woken);
@@ -308,17 +309,17 @@ fn minute_long_pause(blind: bool, mutant: Option<Mutant>) -> std::vec::Vec<std::
     sim.violations.clone()
 }
 
-/// Whether the renewal reached the disk, before the voter wrote its block again.
+/// Returns true if the late renewal reached the disk before the voter wrote its block again.
 fn renewal_a_minute_late(seed: u64) -> bool {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, seed);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     let joined = sim.now + 3 * SECOND;
     sim.run_until(joined);
     let old = sim.term(0).unwrap();
-    sim.ambush(0, Prey::Own, 60 * SECOND, false, true);
+    sim.pause_after_write(0, PauseAfter::Own, 60 * SECOND, false, true);
     let now = sim.now + 10 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.leader(), Some(1));
@@ -331,7 +332,7 @@ fn renewal_a_minute_late(seed: u64) -> bool {
     assert!(!missing);
     let landed = sim.ballot(0).unwrap();
     sim.run_until(end);
-    assert!(sim.has_noticed(0, Notice::Deposed(old, Loss::LeaseOver)));
+    assert!(sim.has_notice(0, Notice::Deposed(old, Loss::LeaseOver)));
     assert_eq!((sim.leader(), sim.term(1)), (Some(1), new), "the successor was not disturbed");
     assert_eq!(state(&sim, 0), State::Resigned);
     (landed.term, landed.state) == (old, State::Listening)
@@ -349,7 +350,7 @@ fn a_leader_paused_for_a_minute_wakes_and_harms_nothing() {
 }
 
 #[test]
-fn a_leader_that_did_not_notice_its_pause_is_told_by_the_claims() {
+fn claim_check_deposes_leader_after_undetected_pause() {
     assert!(minute_long_pause(true, None).is_empty());
 }
 
@@ -361,7 +362,7 @@ fn a_leader_that_answers_before_it_rereads_the_claims_loses_a_commit() {
 
 #[test]
 fn two_candidates_claim_at_once_and_one_leads() {
-    let mut met = 0;
+    let mut collisions = 0;
     for seed in 0..200 {
         let mut memory = Memory::new(4);
         let mut sim = Sim::new(&mut memory, 2, seed);
@@ -372,19 +373,19 @@ fn two_candidates_claim_at_once_and_one_leads() {
         let go_on =
             |sim: &Sim<'_>| sim.listening().is_none() && !(standing(sim, 0) && standing(sim, 1));
         sim.run_while(end, go_on);
-        met += u64::from(sim.listening().is_none());
-        sim.run_until_led();
+        collisions += u64::from(sim.listening().is_none());
+        sim.run_until_leader();
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
         assert!(sim.violations.is_empty(), "{:?}", sim.violations);
-        assert_eq!(sim.terms_elected(), 1, "who lost did not come back");
+        assert_eq!(sim.terms_elected(), 1, "the losing candidate was not elected later");
     }
-    std::println!("met {met} times");
-    assert!(met > 0, "no two claims ever met");
+    std::println!("claims collided {collisions} times");
+    assert!(collisions > 0, "no two claims ever collided");
 }
 
-/// A candidate is stopped at each millisecond of its claim for longer than others wait for a claim
-/// that comes to nothing, and then goes on with what it had read before.
+/// Pauses a candidate at each point of its claim, for longer than other voters wait for a dead
+/// claim. The candidate then resumes with stale scan results.
 fn candidate_paused_in_its_claim(mutant: Option<Mutant>) -> usize {
     activate(mutant);
     let mut violations = 0;
@@ -410,7 +411,7 @@ fn candidate_paused_in_its_claim(mutant: Option<Mutant>) -> usize {
 }
 
 #[test]
-fn a_claim_is_a_lease_and_nothing_comes_of_it_after_its_end() {
+fn claim_is_abandoned_when_its_lease_expires() {
     assert_eq!(candidate_paused_in_its_claim(None), 0);
     assert!(candidate_paused_in_its_claim(Some(Mutant::ClaimWithoutLease)) > 0);
 }
@@ -420,7 +421,7 @@ fn a_disk_error_on_a_renewal_is_survived_and_a_dead_disk_ends_the_term() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 11);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
@@ -428,22 +429,22 @@ fn a_disk_error_on_a_renewal_is_survived_and_a_dead_disk_ends_the_term() {
     let now = sim.now + SECOND;
     sim.run_until(now);
     let term = sim.term(0).unwrap();
-    // Everything fails for less than a lease: the next renewal succeeds in time.
+    // All I/O fails for less than a lease. The next renewal succeeds in time.
     sim.fail_io(0, 300 * MS, 1);
     let now = sim.now + 200 * MS;
     sim.run_until(now);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.term(0), Some(term));
-    // Everything fails for good.
+    // All I/O fails permanently.
     sim.fail_io(0, 1000 * SECOND, 1);
     let failed = sim.now;
     let requests = sim.nodes[0].requests;
     let end = sim.now + 2 * SECOND;
     assert!(!sim.run_while(end, |sim| sim.leader().is_some()));
     assert!(sim.now - failed <= LEASE * 11 / 10);
-    assert!(sim.has_noticed(0, Notice::Deposed(term, Loss::LeaseOver)));
-    assert_eq!(sim.run_until_led(), 1);
+    assert!(sim.has_notice(0, Notice::Deposed(term, Loss::LeaseOver)));
+    assert_eq!(sim.run_until_leader(), 1);
     let now = sim.now + 20 * SECOND;
     sim.run_until(now);
     let spent = sim.nodes[0].requests - requests;
@@ -452,27 +453,27 @@ fn a_disk_error_on_a_renewal_is_survived_and_a_dead_disk_ends_the_term() {
     assert!(trouble.is_some());
 }
 
-/// The renewals of a leader get through, and its readings of the blocks don't: it could stay in
-/// office for ever and answer nothing, and nobody deposes one that renews.
+/// A leader's renewals succeed but its scans fail. Other voters never depose a leader that renews,
+/// so unless it steps down it would lead forever without acknowledging a commit.
 #[test]
-fn a_leader_that_is_denied_its_readings_lets_one_lead_that_is_not() {
+fn leader_steps_down_when_its_scans_keep_failing() {
     for how in [Reads::Fail, Reads::Hang] {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 2, 14);
         sim.start(0);
-        assert_eq!(sim.run_until_led(), 0);
+        assert_eq!(sim.run_until_leader(), 0);
         sim.start(1);
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
         let term = sim.term(0).unwrap();
-        sim.spoil_reads(0, 2 * SECOND, how);
+        sim.fail_reads(0, 2 * SECOND, how);
         let now = sim.now + 4 * SECOND;
         sim.run_until(now);
-        assert_eq!(sim.term(0), Some(term), "what passes ends no term");
-        sim.spoil_reads(0, 100 * SECOND, how);
+        assert_eq!(sim.term(0), Some(term), "a transient fault does not end the term");
+        sim.fail_reads(0, 100 * SECOND, how);
         let end = sim.now + 10 * SECOND;
         assert!(!sim.run_while(end, |sim| sim.listening() != Some(1)), "{how:?}");
-        assert!(sim.has_noticed(0, Notice::Deposed(term, Loss::Blind)));
+        assert!(sim.has_notice(0, Notice::Deposed(term, Loss::Blind)));
         let later = sim.term(1).unwrap();
         let answers = sim.answers_of(later);
         let now = sim.now + 3 * SECOND;
@@ -481,31 +482,35 @@ fn a_leader_that_is_denied_its_readings_lets_one_lead_that_is_not() {
     }
 }
 
-/// Its term is over, for one transfer has failed, and another never ends.
+/// The term has ended because one I/O failed, and another I/O never completes.
 #[test]
-fn a_leader_that_waits_for_a_transfer_for_ever_lets_another_lead() {
+fn leader_with_hung_io_is_replaced() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 15);
     (0..2).for_each(|node| assert!(sim.start(node)));
-    let first = sim.run_until_led();
+    let first = sim.run_until_leader();
     let term = sim.term(first).unwrap();
     sim.hang(first);
     let ended = sim.now;
-    assert_eq!(sim.run_until_led(), 1 - first);
+    assert_eq!(sim.run_until_leader(), 1 - first);
     assert!(sim.now - ended < 3 * LEASE, "{} ms", (sim.now - ended) / MS);
-    assert_eq!(role(&sim, first), Role::Draining(term), "it never says that nothing is under way");
+    assert_eq!(
+        role(&sim, first),
+        Role::Draining(term),
+        "it never reports that its I/O has drained"
+    );
     assert_eq!(state(&sim, first), State::Listening);
 }
 
-/// A sector of a slot that is not configured takes longer to fail than any lease lasts, whenever it
-/// is read: nobody writes it anew.
+/// Every read of an unconfigured slot takes longer than a lease to fail, and no voter rewrites the
+/// block.
 #[test]
-fn a_block_of_nobody_that_takes_long_to_fail_keeps_nobody_from_office() {
+fn slow_unconfigured_slot_does_not_block_election() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 2, 31);
     sim.stuck = Some(5);
     sim.start(0);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     sim.start(1);
     let term = sim.term(0).unwrap();
     for _ in 0..50 {
@@ -515,7 +520,7 @@ fn a_block_of_nobody_that_takes_long_to_fail_keeps_nobody_from_office() {
         assert!(sim.answers_of(term) > answers, "commits are answered all the time");
     }
     sim.crash(0);
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     assert!(sim.violations.is_empty(), "{:?}", sim.violations);
 }
 
@@ -524,7 +529,7 @@ fn rejoining_never_deposes_a_leader_that_renews() {
     let mut memory = Memory::new(50);
     let mut sim = Sim::new(&mut memory, 3, 12);
     sim.start(0);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     let term = sim.term(0).unwrap();
     sim.start(1);
     sim.start(2);
@@ -544,33 +549,33 @@ fn rejoining_never_deposes_a_leader_that_renews() {
 }
 
 #[test]
-fn two_voters_work_and_then_one_does() {
+fn either_of_two_voters_can_lead_alone() {
     let mut memory = Memory::new(4);
     let mut sim = Sim::new(&mut memory, 2, 13);
     sim.start(0);
     sim.start(1);
-    let first = sim.run_until_led();
+    let first = sim.run_until_leader();
     sim.crash(first);
-    assert_eq!(sim.run_until_led(), 1 - first);
+    assert_eq!(sim.run_until_leader(), 1 - first);
     sim.crash(1 - first);
     sim.start(first);
-    assert_eq!(sim.run_until_led(), first);
+    assert_eq!(sim.run_until_leader(), first);
 }
 
 #[test]
-fn a_leader_that_hears_fewer_mounts_hands_over_and_a_tie_changes_nothing() {
+fn leader_reached_by_fewer_mounts_hands_over_unless_tied() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 14);
     sim.reach(0, 2);
     sim.reach(1, 2);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     let now = sim.now + 10 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.leader(), Some(0));
     assert_eq!(sim.terms_elected(), 1);
-    // A mount that lost the leader knocks at the other voter, and soon is back.
+    // A mount that lost the leader probes the other voter, and soon reconnects.
     sim.reach(1, 3);
     let now = sim.now + SECOND;
     sim.run_until(now);
@@ -578,31 +583,31 @@ fn a_leader_that_hears_fewer_mounts_hands_over_and_a_tie_changes_nothing() {
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.terms_elected(), 1);
-    // It stays.
+    // This time the imbalance persists.
     sim.reach(1, 3);
     let term = sim.term(0).unwrap();
     let now = sim.now + 8 * SECOND;
     sim.run_until(now);
-    assert!(sim.has_noticed(0, Notice::Deposed(term, Loss::Outnumbered(Slot::ALL[1]))));
+    assert!(sim.has_notice(0, Notice::Deposed(term, Loss::Outnumbered(Slot::ALL[1]))));
     assert_eq!(sim.leader(), Some(1));
     let now = sim.now + 10 * SECOND;
     sim.run_until(now);
-    assert_eq!(sim.terms_elected(), 2, "and there it stays");
+    assert_eq!(sim.terms_elected(), 2, "leadership does not move again");
 }
 
 #[test]
-fn nobody_is_elected_while_a_configured_block_is_damaged_and_its_voter_heals_it() {
-    // Zeros are damage like any other: a blank block has a checksum.
+fn corrupt_configured_block_prevents_election_until_repaired() {
+    // A zeroed block is corrupt too, because a blank block has a checksum.
     for byte in [0xa5, 0] {
-        nobody_is_elected_while_a_configured_block_is(&Block([byte; 4096]));
+        check_election_with_corrupt_block(&Block([byte; 4096]));
     }
 }
 
-fn nobody_is_elected_while_a_configured_block_is(damaged: &Block) {
+fn check_election_with_corrupt_block(corrupt: &Block) {
     let mut memory = Memory::new(4);
     let mut sim = Sim::new(&mut memory, 2, 15);
-    sim.blocks[1] = damaged.clone();
-    // Slots that are not configured may hold what they like.
+    sim.blocks[1] = corrupt.clone();
+    // Corruption in an unconfigured slot is ignored.
     sim.blocks[5] = Block([0xa5; 4096]);
     sim.start(0);
     let now = sim.now + 20 * SECOND;
@@ -610,43 +615,43 @@ fn nobody_is_elected_while_a_configured_block_is(damaged: &Block) {
     assert_eq!(sim.terms_elected(), 0);
     let voter = sim.nodes[0].voter.as_ref().unwrap();
     assert_eq!(voter.trouble(), Some(Trouble::Blind(Slot::ALL[1])));
-    // Its own voter can't tell who used it last, and asks for the operator's word.
+    // The slot's own voter cannot identify the last user, and requires a manual fence.
     sim.start(1);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
     assert_eq!(role(&sim, 1), Role::Refused(Refusal::Damaged));
     sim.crash(1);
     sim.start_in(1, Slot::ALL[1], Vouched::Anyone);
-    // The block may have spoken of any lease.
+    // The lease in the corrupt block is unknown, so the voter waits for the maximum.
     let now = sim.now + 80 * SECOND;
     sim.run_until(now);
-    sim.run_until_led();
+    sim.run_until_leader();
     assert!(parse(&sim.blocks[1], &VOLUME, BASE, Slot::ALL[1]).is_ok());
-    // Who has looked in vain for long looks less often.
+    // The other voter's scans have backed off after many failures.
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.nodes[0].voter.as_ref().unwrap().trouble(), None);
 }
 
 #[test]
-fn a_leader_that_finds_a_later_root_stands_again_in_a_later_round() {
+fn leader_that_finds_later_root_claims_later_round() {
     let mut memory = Memory::new(1);
     let mut sim = Sim::new(&mut memory, 1, 17);
-    // The quorum area was made anew, the ring of roots was not.
-    sim.plant_root(Term::new(50, 0));
+    // The quorum area was reinitialized, but the ring of roots was not.
+    sim.inject_root(Term::new(50, 0));
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     assert_eq!(sim.term(0), Some(Term::new(51, 0)));
     let first = Term::new(1, 0);
-    assert!(sim.has_noticed(0, Notice::Deposed(first, Loss::Outranked(Term::new(50, 0)))));
+    assert!(sim.has_notice(0, Notice::Deposed(first, Loss::Outranked(Term::new(50, 0)))));
 }
 
 #[test]
-fn a_newer_configuration_ends_the_term_of_a_leader_that_goes_by_an_older_one() {
+fn newer_configuration_deposes_leader() {
     let mut memory = Memory::new(1);
     let mut sim = Sim::new(&mut memory, 1, 18);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     let term = sim.term(0).unwrap();
     let newer = Ballot {
         slot: Slot::ALL[4],
@@ -661,7 +666,7 @@ fn a_newer_configuration_ends_the_term_of_a_leader_that_goes_by_an_older_one() {
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
     let refusal = Refusal::OutdatedConfig(2);
-    assert!(sim.has_noticed(0, Notice::Deposed(term, Loss::Refused(refusal))));
+    assert!(sim.has_notice(0, Notice::Deposed(term, Loss::Refused(refusal))));
     assert_eq!(role(&sim, 0), Role::Refused(refusal));
     let left = sim.ballot(0).unwrap();
     let now = sim.now + 3 * SECOND;
@@ -670,7 +675,7 @@ fn a_newer_configuration_ends_the_term_of_a_leader_that_goes_by_an_older_one() {
 }
 
 #[test]
-fn a_voter_stopped_while_it_watches_has_written_nothing() {
+fn voter_stopped_during_observation_writes_nothing() {
     let mut memory = Memory::new(1);
     let mut sim = Sim::new(&mut memory, 1, 20);
     sim.start(0);
@@ -679,17 +684,17 @@ fn a_voter_stopped_while_it_watches_has_written_nothing() {
     sim.stop(0);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    assert!(sim.has_noticed(0, Notice::Stopped(Ok(()))));
+    assert!(sim.has_notice(0, Notice::Stopped(Ok(()))));
     assert_eq!(sim.ballot(0), None);
 }
 
 #[test]
-fn an_idle_cluster_costs_what_it_says() {
+fn idle_request_rate_matches_estimate() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, 16);
     sim.commit_every_ms = 1_000_000;
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     sim.start(2);
     let now = sim.now + 5 * SECOND;
@@ -705,23 +710,23 @@ fn an_idle_cluster_costs_what_it_says() {
     }
 }
 
-/// A leader that is killed has said which commits were confirmed, and others have read it: who then
-/// finds older roots only doesn't lead.
+/// A leader publishes its newest confirmed commit, another voter reads it, and the leader is
+/// killed. A successor that finds only older roots must not lead.
 #[test]
-fn what_was_confirmed_outlives_the_leader_and_who_finds_an_older_root_is_refused() {
+fn successor_is_refused_if_newest_root_predates_confirmed_commit() {
     let (first, earlier) = (Term::new(1, 0), Term::NONE);
     for (newest, lost) in [
         ((first, CommitNo(6)), true),
         ((first, CommitNo(7)), false),
         ((first, CommitNo(8)), false),
-        // Of a leader that was deposed before.
+        // Roots of an earlier, deposed leader.
         ((earlier, CommitNo(7)), true),
         ((earlier, CommitNo(8)), true),
     ] {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 2, 19);
         sim.start(0);
-        sim.run_until_led();
+        sim.run_until_leader();
         sim.start(1);
         let now = sim.now + 3 * SECOND;
         sim.run_until(now);
@@ -731,13 +736,13 @@ fn what_was_confirmed_outlives_the_leader_and_who_finds_an_older_root_is_refused
         assert_eq!(sim.term(0), Some(first));
         assert_eq!(sim.ballot(0).unwrap().confirmed, (first, CommitNo(7)));
         assert_eq!(sim.ballot(1).unwrap().confirmed, (first, CommitNo(7)));
-        // Its own block is lost too.
+        // The leader's own record of the commit is lost too.
         sim.crash(0);
         let last = sim.ballot(0).unwrap();
         let confirmed = (Term::NONE, CommitNo(0));
         let stopped = Ballot { state: State::Stopped, confirmed, endpoint: None, ..last };
         stopped.emit(&mut sim.blocks[0], &VOLUME, BASE);
-        assert_eq!(sim.run_until_led(), 1);
+        assert_eq!(sim.run_until_leader(), 1);
         let now = sim.nodes[1].local(sim.now);
         assert_eq!(sim.nodes[1].voter.as_mut().unwrap().has_lost(now, newest), lost);
         let now = sim.now + 5 * SECOND;
@@ -747,55 +752,56 @@ fn what_was_confirmed_outlives_the_leader_and_who_finds_an_older_root_is_refused
     }
 }
 
-/// Two voters of which the first has led and confirmed this commit, was stopped in good order at
-/// once, and is followed by the second.
-fn followed_after(sim: &mut Sim<'_>, commit: CommitNo) {
+/// Runs two voters. The first leads, confirms `commit` and immediately shuts down cleanly. The
+/// second takes over.
+fn hand_over_after(sim: &mut Sim<'_>, commit: CommitNo) {
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.start(1);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
     sim.nodes[0].voter.as_mut().unwrap().commit_confirmed(commit);
     sim.stop(0);
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     assert_eq!(sim.ballot(0).unwrap().confirmed, (FIRST, commit));
 }
 
-/// The term of a first leader in slot 0.
+/// The term of the first leader in slot 0.
 const FIRST: Term = Term::new(1, 0);
 
-/// Whether this is lost for who finds this commit of that leader.
+/// Returns true if `node` reports a lost root when the newest root is commit `newest` of the first
+/// leader.
 fn has_lost(sim: &mut Sim<'_>, node: usize, newest: CommitNo) -> bool {
     let now = sim.nodes[node].local(sim.now);
     let newest = (FIRST, newest);
     sim.nodes[node].voter.as_mut().unwrap().has_lost(now, newest)
 }
 
-/// What a voter's block in the slot of this number says, whose voter has long stopped.
+/// Writes a `Stopped` record with the given confirmed commit into `slot`.
 fn stopped(sim: &mut Sim<'_>, slot: u8, confirmed: (Term, CommitNo)) {
     let blkno = usize::from(slot);
-    let said = sim.ballot(1).unwrap();
+    let record = sim.ballot(1).unwrap();
     let slot = Slot::new(slot).unwrap();
     let (term, held, state) = (Term::NONE, Term::NONE, State::Stopped);
-    let said = Ballot { slot, term, held, state, confirmed, endpoint: None, ..said };
-    said.emit(&mut sim.blocks[blkno], &VOLUME, BASE);
+    let record = Ballot { slot, term, held, state, confirmed, endpoint: None, ..record };
+    record.emit(&mut sim.blocks[blkno], &VOLUME, BASE);
 }
 
 #[test]
-fn a_leader_stopped_in_good_order_leaves_nothing_that_could_be_lost_unnoticed() {
+fn clean_shutdown_publishes_last_confirmed_commit() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 23);
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     assert!(!has_lost(&mut sim, 1, CommitNo(7)));
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
 }
 
-/// With the mistake it would undo what was answered.
+/// With the mutant, the leader would roll back an acknowledged commit.
 #[test]
-fn a_leader_that_ignores_a_lost_root_would_go_on_from_the_one_before() {
+fn mutant_that_ignores_lost_root_continues_from_older_root() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 23);
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     activate(Some(Mutant::LostRootIgnored));
     let goes_on = !has_lost(&mut sim, 1, CommitNo(6));
     activate(None);
@@ -803,13 +809,13 @@ fn a_leader_that_ignores_a_lost_root_would_go_on_from_the_one_before() {
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
 }
 
-/// A leader whose claim was still to be seen confirms and says so late: its root was written after
-/// the reading that its successor goes by.
+/// An old leader publishes a confirmed commit late, after the scan that verified its successor's
+/// claim. The successor propagates it but does not report its root as lost.
 #[test]
-fn what_is_confirmed_during_a_term_is_carried_on_and_is_not_missed_in_it() {
+fn commit_published_after_election_is_propagated_but_not_reported_lost() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 23);
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     let late = Ballot { confirmed: (FIRST, CommitNo(9)), ..sim.ballot(0).unwrap() };
     let late = Ballot { seq: late.seq + 1, ..late };
     late.emit(&mut sim.blocks[0], &VOLUME, BASE);
@@ -819,21 +825,21 @@ fn what_is_confirmed_during_a_term_is_carried_on_and_is_not_missed_in_it() {
     assert!(!has_lost(&mut sim, 1, CommitNo(7)));
 }
 
-/// Slots may be taken out of the configuration, and what was confirmed by then stays so. A block
-/// may say what it likes: it is only compared.
+/// A commit stays confirmed when its slot is removed from the configuration. Any value is safe,
+/// because it is only compared.
 #[test]
-fn a_slot_that_is_not_configured_says_what_was_confirmed_too() {
+fn confirmed_commit_in_unconfigured_slot_counts() {
     for (confirmed, lost) in [(5, false), (6, false), (7, true), (u64::MAX, true)] {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 2, 23);
         sim.start(1);
-        sim.run_until_led();
+        sim.run_until_leader();
         stopped(&mut sim, 5, (FIRST, CommitNo(confirmed)));
         sim.start(0);
         let now = sim.now + 3 * SECOND;
         sim.run_until(now);
         sim.stop(1);
-        assert_eq!(sim.run_until_led(), 0);
+        assert_eq!(sim.run_until_leader(), 0);
         assert_eq!(has_lost(&mut sim, 0, CommitNo(6)), lost, "{confirmed}");
     }
 }
@@ -842,37 +848,37 @@ fn root_lost(confirmed: u64, newest: u64) -> Refusal {
     Refusal::RootLost { confirmed: (FIRST, CommitNo(confirmed)), newest: (FIRST, CommitNo(newest)) }
 }
 
-/// Who is elected and finds the root lost has done nothing that could be under way. Its block says
-/// so, and anybody may follow it in its slot without proof.
+/// A new leader that finds a root lost has no I/O in flight. It writes `Stopped`, so any host may
+/// take over its slot without a fence confirmation.
 #[test]
-fn who_finds_the_newest_root_lost_lets_go_of_its_slot_in_good_order() {
+fn voter_that_finds_root_lost_releases_slot_cleanly() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 2, 23);
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     let term = sim.term(1).unwrap();
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!(role(&sim, 1), Role::Refused(root_lost(7, 6)));
-    assert!(sim.has_noticed(1, Notice::Refused(root_lost(7, 6))));
-    assert!(!sim.has_noticed(1, Notice::Stopped(Ok(()))));
+    assert!(sim.has_notice(1, Notice::Refused(root_lost(7, 6))));
+    assert!(!sim.has_notice(1, Notice::Stopped(Ok(()))));
     let left = sim.ballot(1).unwrap();
     assert_eq!((left.state, left.term, left.held), (State::Stopped, term, term));
     assert_eq!(left.confirmed, (FIRST, CommitNo(7)));
     sim.crash(0);
     sim.crash(1);
     sim.start_in(0, Slot::ALL[1], Vouched::Nothing);
-    assert_eq!(sim.run_until_led(), 0);
+    assert_eq!(sim.run_until_leader(), 0);
     assert!(has_lost(&mut sim, 0, CommitNo(6)));
 }
 
-/// Killed before that is durable, it is like any leader that was killed: its own host may start it
-/// again, another needs proof.
+/// If it is killed before `Stopped` is durable, it is treated like any killed leader: its own host
+/// may restart it, and another host needs a fence confirmation.
 #[test]
-fn who_is_killed_while_it_lets_go_counts_as_killed() {
+fn voter_killed_while_releasing_slot_counts_as_crashed() {
     let mut memory = Memory::new(4);
     let mut sim = Sim::new(&mut memory, 2, 23);
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
     sim.crash(1);
     assert!(state(&sim, 1).is_active());
@@ -882,20 +888,20 @@ fn who_is_killed_while_it_lets_go_counts_as_killed() {
     sim.run_until(now);
     assert!(matches!(role(&sim, 0), Role::Refused(Refusal::Unproven { .. })));
     sim.start(1);
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!(state(&sim, 1), State::Stopped);
 }
 
-/// The device fails just then: it ends all the same, and the block shows what it did.
+/// The write of `Stopped` fails. The voter still ends, and the block keeps its previous record.
 #[test]
-fn who_cannot_say_that_it_lets_go_is_refused_all_the_same() {
+fn voter_is_refused_even_if_stopped_record_cannot_be_written() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 23);
     sim.commit_every_ms = 1_000_000;
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     let now = sim.now + SECOND;
     sim.run_until(now);
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
@@ -906,13 +912,13 @@ fn who_cannot_say_that_it_lets_go_is_refused_all_the_same() {
     assert!(state(&sim, 1).is_active());
 }
 
-/// However often somebody starts it again: each time it takes one round, a few requests, and ends.
+/// Each restart uses one round and a few requests, and then ends.
 #[test]
-fn who_is_refused_for_more_rounds_than_the_ring_has_ends_each_time_and_does_nothing_more() {
+fn refusals_for_more_rounds_than_ring_size_each_end_cleanly() {
     let mut memory = Memory::new(50);
     let mut sim = Sim::new(&mut memory, 2, 23);
     sim.exclusion = Exclusion::Volume;
-    followed_after(&mut sim, CommitNo(7));
+    hand_over_after(&mut sim, CommitNo(7));
     let mut before = sim.term(1).unwrap().round() - 1;
     for _ in 0..40 {
         assert!(has_lost(&mut sim, 1, CommitNo(6)));
@@ -929,19 +935,19 @@ fn who_is_refused_for_more_rounds_than_the_ring_has_ends_each_time_and_does_noth
         assert_eq!(sim.nodes[1].requests, requests);
         sim.crash(1);
         sim.start(1);
-        assert_eq!(sim.run_until_led(), 1);
+        assert_eq!(sim.run_until_leader(), 1);
         assert!(sim.nodes[1].requests - requests < 200);
     }
     assert!(sim.violations.is_empty(), "{:?}", sim.violations);
 }
 
-/// No round is left, as far as a forged block says: who can't claim any more lets go too.
+/// A forged block exhausts the rounds. The voter can no longer claim, and releases its slot.
 #[test]
-fn who_finds_no_round_left_lets_go_of_its_slot_in_good_order() {
+fn voter_releases_slot_cleanly_when_rounds_are_exhausted() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 1, 23);
     sim.start(0);
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.stop(0);
     let now = sim.now + SECOND;
     sim.run_until(now);
@@ -957,11 +963,12 @@ fn who_finds_no_round_left_lets_go_of_its_slot_in_good_order() {
     assert!(left.seq > forged.seq);
 }
 
-/// A leader is stopped with its first root in flight, and its successor commits the same number,
-/// answers it and is stopped in good order. The first one's root lands, nobody having been told of
-/// it, and the successor's rots: what is left has the number that was confirmed, and isn't it.
+/// A leader is paused with its first root in flight. Its successor writes a commit with the same
+/// number, acknowledges it and shuts down cleanly. The first leader's unacknowledged root lands,
+/// and the successor's root is destroyed. The remaining root has the confirmed commit number but is
+/// a different commit.
 #[test]
-fn a_deposed_leaders_root_of_the_same_number_hides_no_loss() {
+fn deposed_leaders_root_with_same_number_does_not_hide_lost_root() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 24);
     (sim.confirms, sim.commit_every_ms) = (true, 1_000_000);
@@ -969,11 +976,11 @@ fn a_deposed_leaders_root_of_the_same_number_hides_no_loss() {
     let end = sim.now + 10 * SECOND;
     assert!(!sim.run_while(end, |sim| sim.term(0).is_none()));
     let deposed = sim.term(0).unwrap();
-    sim.ambush(0, Prey::Root, 60 * SECOND, false, true);
+    sim.pause_after_write(0, PauseAfter::Root, 60 * SECOND, false, true);
     let now = sim.now + SECOND;
     sim.run_until(now);
     sim.start(1);
-    assert_eq!(sim.run_until_led(), 1);
+    assert_eq!(sim.run_until_leader(), 1);
     let lost = sim.term(1).unwrap();
     let now = sim.now + 70 * SECOND;
     sim.run_until(now);
@@ -987,25 +994,29 @@ fn a_deposed_leaders_root_of_the_same_number_hides_no_loss() {
     assert_eq!(role(&sim, 0), Role::Refused(Refusal::RootLost { confirmed, newest }));
 }
 
-/// Three voters at work, whose device is given to something else. Answers how often one wrote there
-/// that could have known, and whether all have ended.
-fn volume_replaced(seed: u64, give: impl Fn(&mut Sim<'_>), mutant: Option<Mutant>) -> (u64, bool) {
+/// Overwrites the device under three running voters. Returns the number of writes that a device
+/// check should have prevented, and whether all voters ended.
+fn volume_replaced(
+    seed: u64,
+    overwrite: impl Fn(&mut Sim<'_>),
+    mutant: Option<Mutant>,
+) -> (u64, bool) {
     activate(mutant);
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, seed);
     (0..3).for_each(|node| assert!(sim.start(node)));
-    sim.run_until_led();
+    sim.run_until_leader();
     sim.run_until(sim.now + seed * 77 * MS);
-    give(&mut sim);
+    overwrite(&mut sim);
     sim.run_until(sim.now + 10 * SECOND);
     let gone = Role::Refused(Refusal::VolumeGone);
     let ended = (0..3).all(|node| role(&sim, node) == gone);
     activate(None);
-    (sim.strays, ended)
+    (sim.stray_writes, ended)
 }
 
 #[test]
-fn voters_whose_volume_is_gone_write_nothing_into_what_has_replaced_it() {
+fn voters_do_not_write_to_reformatted_device() {
     let mut other = Block::ZERO;
     let volume = Volume { fsid: VOLUME.fsid + 1, ..VOLUME };
     seal(&mut other, &volume, Magic::Super, SUPER_BLKNO, 1);
@@ -1021,7 +1032,7 @@ fn voters_whose_volume_is_gone_write_nothing_into_what_has_replaced_it() {
 }
 
 #[test]
-fn voters_that_do_not_look_would_write_into_what_replaced_the_volume() {
+fn mutant_without_device_check_writes_to_reformatted_device() {
     let by = Block([0x5a; BLOCK_BYTES]);
     assert!(
         volume_replaced(1, |sim| sim.replace_volume(&by), Some(Mutant::WriteWithoutLook)).0 > 0
@@ -1029,7 +1040,7 @@ fn voters_that_do_not_look_would_write_into_what_replaced_the_volume() {
 }
 
 #[test]
-fn voters_write_nothing_to_a_device_that_another_has_labelled() {
+fn voters_do_not_write_to_device_with_foreign_label() {
     for seed in 0..20 {
         let label = |sim: &mut Sim<'_>| sim.label(seed as usize % 2);
         assert_eq!(volume_replaced(seed, label, None), (0, true), "seed {seed}");

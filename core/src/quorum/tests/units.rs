@@ -1,4 +1,4 @@
-//! The constants, and the watcher by itself.
+//! Unit tests of the timing parameters and the watcher.
 
 extern crate std;
 
@@ -12,7 +12,7 @@ use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Endpoint, Instant, 
 use std::vec::Vec;
 
 #[test]
-fn the_shipped_constants_hold_and_each_broken_one_has_its_name() {
+fn default_timings_are_valid_and_each_violation_has_its_error() {
     assert_eq!(Timing::NORMAL.validate(), Ok(()));
     assert_eq!(Timing::FAST.validate(), Ok(()));
     assert!((20..=60_000).all(|lease_ms| Timing::of_lease(lease_ms).validate() == Ok(())));
@@ -38,12 +38,12 @@ fn the_shipped_constants_hold_and_each_broken_one_has_its_name() {
 }
 
 #[test]
-fn pauses_grow_to_the_longest_and_stay_there_however_often_something_failed() {
+fn backoff_grows_and_saturates_at_maximum() {
     for timing in [Timing::NORMAL, Timing::FAST, Timing::of_lease(60_000)] {
         let longest = core::time::Duration::from_millis(timing.retry_max_ms.into());
-        let pauses: Vec<_> = (0..200).map(|failures| timing.pause(failures)).collect();
+        let pauses: Vec<_> = (0..200).map(|failures| timing.backoff(failures)).collect();
         assert!(pauses.is_sorted() && pauses[0].is_zero() && pauses[199] == longest);
-        assert_eq!(timing.pause(u32::MAX), longest);
+        assert_eq!(timing.backoff(u32::MAX), longest);
     }
 }
 
@@ -76,7 +76,7 @@ fn endpoint(slot: usize) -> Endpoint {
     std::net::SocketAddr::from(([192, 0, 2, slot as u8], 12345)).into()
 }
 
-/// Answers a watcher's requests with these blocks, and counts them.
+/// Completes a watcher's requests from `blocks` and returns their number.
 fn serve(watcher: &mut Watcher<'_>, now: Instant, blocks: &[Option<Block>]) -> usize {
     let mut requests = Vec::new();
     while let Some(request) = watcher.poll_request(now) {
@@ -95,7 +95,7 @@ fn answer<'m>(
     blocks: &[Option<Block>],
     mut request: BlockRequest<'m>,
 ) {
-    let BlockOp::Read(blkno, block) = &mut request.op else { panic!("a watcher reads") };
+    let BlockOp::Read(blkno, block) = &mut request.op else { panic!("a watcher only reads") };
     let result = match &blocks[(blkno.0 - BASE.0) as usize] {
         Some(found) => {
             **block = found.clone();
@@ -154,7 +154,7 @@ fn only_the_newest_leader_that_listens_is_reported() {
 }
 
 #[test]
-fn damage_counts_as_no_leader_but_can_be_told_from_a_blank_block() {
+fn corrupt_block_is_no_leader_and_differs_from_blank() {
     with_watcher(|watcher| {
         let mut blocks = disk(&[ballot(2, State::Listening, 3)]);
         blocks[0] = Some(Block::ZERO);
@@ -168,14 +168,14 @@ fn damage_counts_as_no_leader_but_can_be_told_from_a_blank_block() {
 }
 
 #[test]
-fn a_watcher_reads_once_an_interval_less_often_on_a_dead_disk_and_not_at_rest() {
+fn watcher_scans_once_per_interval_backs_off_on_errors_and_can_stop() {
     with_watcher(|watcher| {
         let blocks = disk(&[]);
         let mut reads = 0;
         for ms in 0..10_000 {
             reads += serve(watcher, Instant(ms * MS), &blocks);
         }
-        // 3 pauses of 6 ms, 4 each of 12 and 25, 8 each of 50, 100, 200 and 400, and then 500.
+        // 3 intervals of 6 ms, 4 each of 12 and 25, 8 each of 50, 100, 200 and 400, and then 500.
         assert_eq!(reads, 51 * SLOTS);
         let dead: Vec<Option<Block>> = (0..SLOTS).map(|_| None).collect();
         let mut reads = 0;
@@ -192,7 +192,7 @@ fn a_watcher_reads_once_an_interval_less_often_on_a_dead_disk_and_not_at_rest() 
 }
 
 #[test]
-fn a_slot_that_is_not_configured_is_waited_for_where_somebody_was_seen() {
+fn scan_waits_for_unconfigured_slot_with_running_voter() {
     for (state, round, is_awaited) in
         [(State::Idle, 0, true), (State::Listening, 3, true), (State::Stopped, 3, false)]
     {
@@ -209,13 +209,13 @@ fn a_slot_that_is_not_configured_is_waited_for_where_somebody_was_seen() {
             }
             let end = Instant(1250 * MS);
             assert_eq!(watcher.poll_timeout(), (!is_awaited).then_some(end), "{state:?}");
-            // It isn't read again before its block is back.
+            // The slot is not read again while its read is in flight.
             let reads = if is_awaited { 0 } else { SLOTS - 1 };
             assert_eq!(serve(watcher, end, &blocks), reads);
             let is_left_out = matches!(watcher.sight(slot), Sight::Unreadable(_));
             assert_eq!(is_left_out, !is_awaited);
             answer(watcher, Instant(1300 * MS), &blocks, slow.unwrap());
-            assert!(watcher.sight(slot).ballot().is_some(), "what it says counts all the same");
+            assert!(watcher.sight(slot).ballot().is_some(), "a late read still counts");
             assert_eq!(serve(watcher, Instant(2000 * MS), &blocks), SLOTS);
         });
     }

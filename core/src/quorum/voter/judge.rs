@@ -1,6 +1,4 @@
-//! Judging what a scan has shown: when to read again, whether to claim, whether the term is over.
-//!
-//! What this module deliberately doesn't know: how the own block is written.
+//! Evaluation of scan results: when to scan again, when to claim, and when a term ends.
 
 use super::{
     Check, Exclusion, Identity, Loss, Notice, Office, Phase, Refusal, Trouble, Voter, Vouched,
@@ -13,8 +11,8 @@ use crate::quorum::timing::{Timing, earlier, ms};
 use core::time::Duration;
 use outrider_hal::{BlockResult, Instant};
 
-/// Readings at the same interval, before it doubles, while it is watched closely.
-const ALERT_SCANS: u32 = 2;
+/// Number of scans at each fast poll interval before it doubles.
+const SCANS_PER_FAST_INTERVAL: u32 = 2;
 
 impl Voter<'_> {
     pub(super) fn scan_due(&self) -> Option<Instant> {
@@ -23,11 +21,11 @@ impl Voter<'_> {
         }
         let timing = &self.config.timing;
         let began = self.scan.began();
-        let interval = match began < self.alert_until {
-            true => timing.close(self.alert_scans / ALERT_SCANS),
+        let interval = match began < self.fast_poll_until {
+            true => timing.fast_poll(self.fast_scans / SCANS_PER_FAST_INTERVAL),
             false => ms(timing.scan_ms),
         };
-        let usual = began.plus(interval.max(timing.pause(self.reads_failed)));
+        let usual = began.plus(interval.max(timing.backoff(self.reads_failed)));
         let later = |at: Instant| (at > began).then_some(at);
         match &self.phase {
             Phase::Watching { .. } => {
@@ -35,7 +33,9 @@ impl Voter<'_> {
                 earlier(Some(usual), quiet)
             }
             Phase::Joining { .. } => Some(usual),
-            Phase::Following { .. } | Phase::Leading(_) if self.is_look_due() => Some(began),
+            Phase::Following { .. } | Phase::Leading(_) if self.is_leaving_scan_due() => {
+                Some(began)
+            }
             Phase::Following { claim_at } => {
                 let quiet = self.others().filter_map(|ballot| {
                     let active = ballot.state.is_active();
@@ -45,14 +45,14 @@ impl Voter<'_> {
                         None
                     }
                 });
-                let next = claim_at.unwrap_or(self.confirmed());
+                let next = claim_at.unwrap_or(self.join_settled_at());
                 earlier(earlier(Some(usual), later(next)), quiet.min())
             }
-            Phase::Looking { .. } => Some(began),
+            Phase::Verifying { .. } => Some(began),
             Phase::Leading(office) => match office.check {
                 Some(Check::Waiting { at, .. }) => Some(at),
                 Some(Check::Clear(_)) | None => {
-                    Some(began.plus(timing.lease().max(timing.pause(self.reads_failed))))
+                    Some(began.plus(timing.lease().max(timing.backoff(self.reads_failed))))
                 }
             },
             Phase::Claiming { .. }
@@ -64,12 +64,12 @@ impl Voter<'_> {
         }
     }
 
-    /// Whether a scan is wanted that shows who else is leaving.
-    fn is_look_due(&self) -> bool {
+    /// Returns true if a scan is needed to find out which other voters are leaving.
+    fn is_leaving_scan_due(&self) -> bool {
         self.leaving_scan.is_some_and(|scan| self.scan.number() < scan)
     }
 
-    /// What the other slots' voters say.
+    /// Returns the valid records of the other slots.
     pub(super) fn others(&self) -> impl Iterator<Item = &Ballot> {
         let own = self.config.slot;
         let others = Slot::ALL.into_iter().filter(move |slot| *slot != own);
@@ -80,23 +80,23 @@ impl Voter<'_> {
         ballot.incarnation == self.identity.incarnation
     }
 
-    /// A configured voter's slot, the own one included, of which it is not known what it says.
-    fn blind_spot(&self) -> Option<Slot> {
+    /// Returns a configured slot, possibly the own one, whose state is unknown.
+    fn unknown_slot(&self) -> Option<Slot> {
         let unknown = |slot: &Slot| {
             self.config.voters.contains(*slot) && !self.scan.sight(*slot).is_certain()
         };
         Slot::ALL.into_iter().find(unknown)
     }
 
-    /// Whether the device has failed to read a configured voter's block.
-    fn is_denied(&self) -> bool {
+    /// Returns true if the read of a configured voter's block failed.
+    fn has_read_error(&self) -> bool {
         let configured = Slot::ALL.into_iter().filter(|slot| self.config.voters.contains(*slot));
         let mut sights = configured.map(|slot| self.scan.sight(slot));
         sights.any(|sight| matches!(sight, Sight::Unreadable(_)))
     }
 
     pub(super) fn on_scan(&mut self, now: Instant) {
-        self.take_note();
+        self.record_scan();
         if let Some(refusal) = self.refusal() {
             self.refuse(now, refusal);
             return;
@@ -104,13 +104,13 @@ impl Voter<'_> {
         match self.phase {
             Phase::Watching { .. } => self.on_scan_watching(),
             Phase::Following { claim_at } => self.on_scan_following(now, claim_at),
-            Phase::Looking { term, scan, lease_end } if self.scan.number() >= scan => {
-                self.on_scan_looking(now, term, lease_end);
+            Phase::Verifying { term, scan, lease_end } if self.scan.number() >= scan => {
+                self.on_scan_verifying(now, term, lease_end);
             }
             Phase::Leading(_) => self.on_scan_leading(now),
             Phase::Joining { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Draining { .. }
             | Phase::Resigning { .. }
@@ -119,15 +119,15 @@ impl Voter<'_> {
         }
     }
 
-    /// Remembers the maxima of all blocks, and whether they could be read.
-    fn take_note(&mut self) {
+    /// Updates `highest_round`, `confirmed` and the read failure state from the last scan.
+    fn record_scan(&mut self) {
         for slot in Slot::ALL {
             if let Some(ballot) = self.scan.sight(slot).ballot() {
                 self.highest_round = self.highest_round.max(ballot.highest_round);
                 self.confirmed = self.confirmed.max(ballot.confirmed);
             }
         }
-        match self.blind_spot() {
+        match self.unknown_slot() {
             Some(slot) => {
                 self.reads_failed = self.reads_failed.saturating_add(1);
                 self.trouble = Some(Trouble::Blind(slot));
@@ -141,7 +141,7 @@ impl Voter<'_> {
         }
     }
 
-    /// Why this voter must not go on, if the last scan shows a reason.
+    /// Returns the reason why this voter must not continue, if the last scan shows one.
     fn refusal(&self) -> Option<Refusal> {
         let newest = self.others().map(|ballot| ballot.config_gen).max();
         if let Some(config_gen) = newest.filter(|newest| *newest > self.config.config_gen) {
@@ -150,25 +150,25 @@ impl Voter<'_> {
         let own = self.scan.sight(self.config.slot);
         match self.phase {
             Phase::Watching { since } => {
-                // What is damaged says nothing of who wrote it, and may have been read wrongly.
+                // A corrupt block does not identify its writer, and may be a bad read.
                 if let Sight::Invalid(_) = own {
                     return None;
                 }
                 let changed = since? != self.scan.unchanged_since(self.config.slot)?;
-                // A first write that failed may have reached the disk all the same.
+                // A failed first write may still have reached the device.
                 let ours = own.ballot().is_some_and(|ballot| self.wrote(ballot));
                 (changed && !ours).then_some(Refusal::SlotInUse)
             }
             Phase::Joining { .. } | Phase::Stopping { .. } | Phase::Ended(_) => None,
             Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Leading(_)
             | Phase::Draining { .. }
             | Phase::Resigning { .. } => match own {
                 Sight::Valid(ballot) if self.wrote(ballot) => None,
-                // The first write became durable while this scan was under way.
+                // The first write became durable while this scan was in progress.
                 _ if self.scan.began() < self.joined_at => None,
                 Sight::Valid(_) | Sight::Blank => Some(Refusal::SlotInUse),
                 Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => None,
@@ -176,8 +176,8 @@ impl Voter<'_> {
         }
     }
 
-    /// Whether the own block shows that no other voter can be in the slot, so that there is nothing
-    /// to watch for.
+    /// Returns true if the own block proves that no other voter can be in the slot, so that the
+    /// observation period can be skipped.
     fn is_alone(&self) -> bool {
         let Identity { host, boot, exclusion, .. } = self.identity;
         match (self.scan.sight(self.config.slot), exclusion) {
@@ -190,20 +190,21 @@ impl Voter<'_> {
         }
     }
 
-    /// The slot is free once its block has not changed for a lease, or nobody else can be in it,
-    /// and its last user is proven gone.
+    /// Joins if the slot is free: its last user is known to be dead, and either its block has been
+    /// unchanged for a lease or no other voter can be in the slot.
     fn on_scan_watching(&mut self) {
         let slot = self.config.slot;
         let since = self.scan.unchanged_since(slot);
         let is_damaged = matches!(self.scan.sight(slot), Sight::Invalid(_));
-        // The watch begins anew with the next sound reading.
+        // The next read that is not corrupt restarts the observation.
         self.phase = Phase::Watching { since: since.filter(|_| !is_damaged) };
         let Identity { vouched, exclusion, .. } = self.identity;
-        let anyone_is_gone = vouched == Vouched::Anyone || exclusion == Exclusion::Volume;
-        if is_damaged && !anyone_is_gone {
-            // Whoever runs in it heals it soon, and the next reading may show that it is sound.
-            let patience = self.config.timing.observe();
-            if since.is_some_and(|since| since.plus(patience) <= self.scan.began()) {
+        let is_last_user_dead = vouched == Vouched::Anyone || exclusion == Exclusion::Volume;
+        if is_damaged && !is_last_user_dead {
+            // A voter running in the slot would repair the block soon, and the next read may find
+            // it valid.
+            let timeout = self.config.timing.observe();
+            if since.is_some_and(|since| since.plus(timeout) <= self.scan.began()) {
                 self.end(Some(Refusal::Damaged));
             }
             return;
@@ -229,27 +230,27 @@ impl Voter<'_> {
                     self.vacated = last.held;
                 }
             }
-            // Whoever it was, it is gone.
+            // The unknown last writer is known to be dead.
             Sight::Invalid(_) => {}
-            Sight::Unread | Sight::Unreadable(_) => unreachable!("it was seen not to change"),
+            Sight::Unread | Sight::Unreadable(_) => unreachable!("the slot was read successfully"),
         }
         self.phase = Phase::Joining { watched: self.scan.began() };
     }
 
-    /// Whether the lease of an active voter is over, as the last scan shows.
-    fn is_over(&self, ballot: &Ballot) -> bool {
+    /// Returns true if the last scan proves that an active voter's lease has expired.
+    fn is_lease_expired(&self, ballot: &Ballot) -> bool {
         if is_active(Mutant::EvictByOwnClock) {
             return self.scan.began().since(self.joined_at) >= self.config.timing.observe();
         }
         self.scan.is_quiet(ballot.slot, &self.config.timing)
     }
 
-    /// Whether somebody may be leading, or about to.
-    fn is_led(&self) -> bool {
-        self.others().any(|ballot| ballot.state.is_active() && !self.is_over(ballot))
+    /// Returns true if another voter may be leading or about to lead.
+    fn has_live_leader(&self) -> bool {
+        self.others().any(|ballot| ballot.state.is_active() && !self.is_lease_expired(ballot))
     }
 
-    /// Another voter that writes, and that more mounts reach than this one.
+    /// Returns another live voter that more mounts can reach than this one.
     fn better_reached(&self) -> Option<Slot> {
         let better = |ballot: &&Ballot| {
             ballot.mounts > self.mounts
@@ -260,10 +261,10 @@ impl Voter<'_> {
     }
 
     fn on_scan_following(&mut self, now: Instant, claim_at: Option<Instant>) {
-        if self.is_led() {
+        if self.has_live_leader() {
             self.claims_failed = 0;
         }
-        if self.is_led() || self.blind_spot().is_some() || self.writes_failed > 0 {
+        if self.has_live_leader() || self.unknown_slot().is_some() || self.writes_failed > 0 {
             self.phase = Phase::Following { claim_at: None };
             return;
         }
@@ -274,27 +275,27 @@ impl Voter<'_> {
         }
     }
 
-    /// When whoever may have joined in the same slot at the same time has written.
-    fn confirmed(&self) -> Instant {
+    /// Returns the time by which a voter that joined the same slot concurrently will have written.
+    fn join_settled_at(&self) -> Instant {
         match self.identity.exclusion {
             Exclusion::Host => self.joined_at.plus(ms(self.config.timing.renew_ms)),
             Exclusion::Volume => self.joined_at,
         }
     }
 
-    /// Nobody leads: claims, or says when.
+    /// Claims now, or schedules the claim. Called when there is no leader.
     fn plan_claim(&mut self, now: Instant) {
-        let from = self.claim_from.max(self.confirmed());
-        let handicap = self.handicap();
-        if handicap.is_zero() && from <= self.scan.began() {
+        let from = self.claim_from.max(self.join_settled_at());
+        let claim_delay = self.claim_delay();
+        if claim_delay.is_zero() && from <= self.scan.began() {
             self.claim(now);
         } else {
-            self.phase = Phase::Following { claim_at: Some(now.plus(handicap).max(from)) };
+            self.phase = Phase::Following { claim_at: Some(now.plus(claim_delay).max(from)) };
         }
     }
 
-    /// Whether another configured voter may be running.
-    fn has_company(&self) -> bool {
+    /// Returns true if another configured voter may be running.
+    fn has_peers(&self) -> bool {
         Slot::ALL.into_iter().any(|slot| {
             let other = slot != self.config.slot && self.config.voters.contains(slot);
             let gone = match self.scan.sight(slot) {
@@ -306,24 +307,24 @@ impl Voter<'_> {
         })
     }
 
-    /// Whether it is of a configured voter that writes.
-    pub(super) fn writes(&self, ballot: &Ballot) -> bool {
+    /// Returns true if the record belongs to a configured voter that is still writing.
+    pub(super) fn is_live(&self, ballot: &Ballot) -> bool {
         self.config.voters.contains(ballot.slot)
             && ballot.state != State::Stopped
             && !self.scan.is_quiet(ballot.slot, &self.config.timing)
     }
 
-    /// How many other configured voters that write come before this one.
+    /// Returns the number of live configured voters in lower slots.
     fn rank(&self) -> u32 {
         let before =
-            self.others().filter(|ballot| ballot.slot < self.config.slot && self.writes(ballot));
+            self.others().filter(|ballot| ballot.slot < self.config.slot && self.is_live(ballot));
         before.fold(0, |rank, _| rank + 1)
     }
 
-    /// How long to hold back for others that may be about to claim: they all see at about the same
-    /// time that nobody leads, and come one after the other.
-    fn handicap(&mut self) -> Duration {
-        if !self.has_company() {
+    /// Returns the delay before claiming. All voters notice a missing leader at about the same
+    /// time, so the delay staggers their claims.
+    fn claim_delay(&mut self) -> Duration {
+        if !self.has_peers() {
             return Duration::ZERO;
         }
         let most = ms(self.config.timing.renew_ms);
@@ -347,12 +348,12 @@ impl Voter<'_> {
         self.phase = Phase::Claiming { term };
     }
 
-    /// The claim is durable, and this scan began afterwards.
-    fn on_scan_looking(&mut self, now: Instant, term: Term, lease_end: Instant) {
+    /// Evaluates a scan that started after the claim became durable.
+    fn on_scan_verifying(&mut self, now: Instant, term: Term, lease_end: Instant) {
         let own = self.scan.sight(self.config.slot).ballot();
-        let stands = own.is_some_and(|ballot| ballot.seq == self.seq);
+        let is_claim_intact = own.is_some_and(|ballot| ballot.seq == self.seq);
         let rivalled = self.others().any(|ballot| ballot.term.round() >= term.round());
-        if !stands || rivalled || self.is_led() || self.blind_spot().is_some() {
+        if !is_claim_intact || rivalled || self.has_live_leader() || self.unknown_slot().is_some() {
             self.withdraw(now);
         } else {
             self.floor = self.confirmed;
@@ -360,7 +361,7 @@ impl Voter<'_> {
         }
     }
 
-    /// Gives up a claim, and comes back after a pause that grows and that nobody shares.
+    /// Withdraws a claim and sets a randomized exponential backoff before the next.
     pub(super) fn withdraw(&mut self, now: Instant) {
         self.claims_failed = self.claims_failed.saturating_add(1);
         let Timing { renew_ms, retry_max_ms, .. } = self.config.timing;
@@ -371,7 +372,7 @@ impl Voter<'_> {
     }
 
     fn on_scan_leading(&mut self, now: Instant) {
-        let (began, unreadable) = (self.scan.began(), self.is_denied());
+        let (began, unreadable) = (self.scan.began(), self.has_read_error());
         if let Phase::Leading(office) = &mut self.phase
             && !unreadable
         {
@@ -398,10 +399,10 @@ impl Voter<'_> {
         }
         let check = match check {
             Some(Check::Waiting { token, scan, .. }) if self.scan.number() >= scan => {
-                Some(if self.blind_spot().is_none() {
+                Some(if self.unknown_slot().is_none() {
                     Check::Clear(token)
                 } else {
-                    let at = now.plus(self.config.timing.pause(self.reads_failed));
+                    let at = now.plus(self.config.timing.backoff(self.reads_failed));
                     Check::Waiting { token, scan, at }
                 })
             }
@@ -413,16 +414,18 @@ impl Voter<'_> {
         }
     }
 
-    /// Ends a term, or a claim, whose lease is over.
+    /// Ends a term or a claim whose lease has expired.
     pub(super) fn expire(&mut self, now: Instant) {
         match &self.phase {
             Phase::Leading(office) if now >= office.lease_end => {
                 self.depose(now, Loss::LeaseOver);
             }
-            Phase::Leading(office) if now.since(office.read_at) >= self.config.timing.blind() => {
+            Phase::Leading(office)
+                if now.since(office.read_at) >= self.config.timing.scan_failure_timeout() =>
+            {
                 self.depose(now, Loss::Blind);
             }
-            Phase::Looking { lease_end, .. } | Phase::Taking { lease_end, .. }
+            Phase::Verifying { lease_end, .. } | Phase::Taking { lease_end, .. }
                 if now >= *lease_end && !is_active(Mutant::ClaimWithoutLease) =>
             {
                 self.withdraw(now);
@@ -431,7 +434,7 @@ impl Voter<'_> {
             | Phase::Joining { .. }
             | Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Leading(_)
             | Phase::Draining { .. }
@@ -458,7 +461,7 @@ impl Voter<'_> {
         self.notify(Notice::Deposed(term, loss));
     }
 
-    /// Takes no part any more, once a term that goes on has ended.
+    /// Refuses the voter. A term in progress is drained first.
     pub(super) fn refuse(&mut self, now: Instant, refusal: Refusal) {
         match &mut self.phase {
             Phase::Leading(_) => self.depose(now, Loss::Refused(refusal)),
@@ -467,16 +470,16 @@ impl Voter<'_> {
             | Phase::Joining { .. }
             | Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
-            | Phase::Resigning { .. } => self.let_go(refusal),
+            | Phase::Resigning { .. } => self.release_slot(refusal),
             Phase::Stopping { .. } | Phase::Ended(_) => {}
         }
     }
 
-    /// Ends for this reason, and nothing of a term is in flight.
-    pub(super) fn let_go(&mut self, refusal: Refusal) {
-        if refusal.leaves_the_slot() {
+    /// Ends the voter with `refusal`. No I/O of a term may be in flight.
+    pub(super) fn release_slot(&mut self, refusal: Refusal) {
+        if refusal.still_owns_slot() {
             self.phase = Phase::Stopping { refusal: Some(refusal) };
             self.retry_at = Instant::default();
         } else {
@@ -484,8 +487,8 @@ impl Voter<'_> {
         }
     }
 
-    /// The attempt to make it durable that it stopped has ended like this.
-    pub(super) fn has_let_go(&mut self, refusal: Option<Refusal>, result: BlockResult) {
+    /// Handles the result of the attempt to make the `Stopped` record durable.
+    pub(super) fn on_slot_released(&mut self, refusal: Option<Refusal>, result: BlockResult) {
         match refusal {
             Some(_) => self.end(refusal),
             None => self.stopped(result),
@@ -505,10 +508,10 @@ impl Voter<'_> {
     }
 
     pub(super) fn notify(&mut self, notice: Notice) {
-        self.notices.push_back(notice).expect("the owner reads its notices");
+        self.notices.push_back(notice).expect("the owner drains the notice queue");
     }
 
-    /// A random part of the duration: splitmix64.
+    /// Returns a random duration of up to `most`, using splitmix64.
     pub(super) fn draw(&mut self, most: Duration) -> Duration {
         self.jitter = self.jitter.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.jitter;

@@ -1,6 +1,4 @@
-//! Writing the own block: a look at the device, one write, its flush, and what follows.
-//!
-//! What this module deliberately doesn't know: what the other voters' blocks say.
+//! Writes of the own block: device check, write, flush, and the resulting phase change.
 
 use super::{Notice, Office, Phase, Refusal, Trouble, Voter};
 use crate::format::Term;
@@ -11,9 +9,9 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 
 pub(super) const WRITE: u64 = SLOTS as u64;
 pub(super) const FLUSH: u64 = WRITE + 1;
-pub(super) const LOOK: u64 = FLUSH + 1;
+pub(super) const DEVICE_CHECK: u64 = FLUSH + 1;
 
-/// What a write of the own block said, and when it was submitted.
+/// The contents and submission time of a write of the own block.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
     state: State,
@@ -25,30 +23,30 @@ pub(super) struct Sent {
 #[derive(Debug)]
 pub(super) enum Writing {
     Idle,
-    /// Looks whether the device still holds the volume, since this time.
-    Look(Instant),
+    /// A device check that started at this time is in progress.
+    DeviceCheck(Instant),
     Write(Sent),
     FlushDue(Sent),
     Flush(Sent),
 }
 
-/// What the own block is to show, and how long after a write it is to be written again.
+/// The state and term that the own block should hold, and the interval for rewriting it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Show {
+struct Desired {
     state: State,
     term: Term,
     again_ms: Option<u32>,
 }
 
 impl<'m> Voter<'m> {
-    fn show(&self) -> Option<Show> {
+    fn desired(&self) -> Option<Desired> {
         let timing = &self.config.timing;
         let at_rest = if self.held == Term::NONE { State::Idle } else { State::Resigned };
         let heartbeat = Some(timing.heartbeat_ms);
         let (state, term, again_ms) = match &self.phase {
             Phase::Watching { .. } | Phase::Draining { .. } | Phase::Ended(_) => return None,
             Phase::Joining { .. } | Phase::Following { .. } => (at_rest, self.held, heartbeat),
-            Phase::Claiming { term } | Phase::Looking { term, .. } => {
+            Phase::Claiming { term } | Phase::Verifying { term, .. } => {
                 (State::Claiming, *term, None)
             }
             Phase::Taking { term, .. } => (State::Elected, *term, None),
@@ -59,14 +57,14 @@ impl<'m> Voter<'m> {
             Phase::Resigning { term } => (State::Resigned, *term, None),
             Phase::Stopping { .. } => (State::Stopped, self.held, None),
         };
-        Some(Show { state, term, again_ms })
+        Some(Desired { state, term, again_ms })
     }
 
     pub(super) fn write_due(&self) -> Option<Instant> {
-        let show = self.show()?;
-        let told = self.leaving_shown == self.leaving;
-        let due = if self.shown == Some((show.state, show.term)) && told {
-            let (again, soon) = (ms(show.again_ms?), self.config.timing.close(0));
+        let desired = self.desired()?;
+        let is_flag_current = self.leaving_durable == self.leaving;
+        let due = if self.durable_state == Some((desired.state, desired.term)) && is_flag_current {
+            let (again, soon) = (ms(desired.again_ms?), self.config.timing.fast_poll(0));
             let is_awaited = self.awaited > self.writes;
             self.written_at.plus(if is_awaited { soon } else { again })
         } else {
@@ -78,9 +76,10 @@ impl<'m> Voter<'m> {
     pub(super) fn is_not_writing(&self) -> bool {
         match self.writing {
             Writing::Idle => true,
-            Writing::Look(_) | Writing::Write(_) | Writing::FlushDue(_) | Writing::Flush(_) => {
-                false
-            }
+            Writing::DeviceCheck(_)
+            | Writing::Write(_)
+            | Writing::FlushDue(_)
+            | Writing::Flush(_) => false,
         }
     }
 
@@ -89,35 +88,39 @@ impl<'m> Voter<'m> {
             && self.is_not_writing()
             && now.since(watched) > self.config.timing.observe()
         {
-            // Stopped between the last look and the first write: somebody may have come.
-            self.scan.forget(self.config.slot, now);
+            // The voter stalled between its last scan and its first write. Another voter may have
+            // taken the slot.
+            self.scan.restart_observation(self.config.slot, now);
             self.phase = Phase::Watching { since: Some(now) };
         }
-        if self.look.has_reads() {
-            return self.poll_look();
+        if self.device_check.has_reads() {
+            return self.poll_device_check();
         }
         if let Writing::FlushDue(sent) = self.writing {
-            if self.show().is_some_and(|show| (show.state, show.term) == (sent.state, sent.term)) {
+            if self
+                .desired()
+                .is_some_and(|desired| (desired.state, desired.term) == (sent.state, sent.term))
+            {
                 self.writing = Writing::Flush(sent);
                 return Some(self.request(FLUSH, BlockOp::Flush));
             }
-            self.shown = None;
+            self.durable_state = None;
             self.writing = Writing::Idle;
         }
         if !self.is_not_writing() || self.write_due().is_none_or(|due| due > now) {
             return None;
         }
-        let show = self.show()?;
-        // One that stood still meanwhile looks again.
+        let desired = self.desired()?;
+        // Repeat the device check if the voter has stalled since the last one.
         let is_fresh = |at: &Instant| now.since(*at) < self.config.timing.lease();
-        let has_looked = self.looked.take().is_some_and(|at| is_fresh(&at));
-        if !has_looked && !is_active(Mutant::WriteWithoutLook) {
-            self.writing = Writing::Look(now);
-            self.look.begin();
-            return self.poll_look();
+        let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
+        if !is_checked && !is_active(Mutant::WriteWithoutLook) {
+            self.writing = Writing::DeviceCheck(now);
+            self.device_check.begin();
+            return self.poll_device_check();
         }
-        let ballot = self.ballot(show);
-        let block = self.own.take().expect("the block is ours while nothing is written");
+        let ballot = self.ballot(desired);
+        let block = self.own.take().expect("the buffer is free while no write is in flight");
         ballot.emit(block, &self.config.volume, self.config.base);
         self.seq = ballot.seq;
         self.writes += 1;
@@ -128,24 +131,24 @@ impl<'m> Voter<'m> {
         Some(self.request(WRITE, BlockOp::Write(blkno, block)))
     }
 
-    fn poll_look(&mut self) -> Option<BlockRequest<'m>> {
-        self.look.poll_read().map(|(nth, read)| self.request(LOOK + nth, read))
+    fn poll_device_check(&mut self) -> Option<BlockRequest<'m>> {
+        self.device_check.poll_read().map(|(nth, read)| self.request(DEVICE_CHECK + nth, read))
     }
 
     fn request(&self, tag: u64, op: BlockOp<'m>) -> BlockRequest<'m> {
         BlockRequest { tag: Tag(self.config.tag_base + tag), op }
     }
 
-    fn ballot(&self, show: Show) -> Ballot {
-        let held = match show.state {
+    fn ballot(&self, desired: Desired) -> Ballot {
+        let held = match desired.state {
             State::Idle | State::Claiming => self.held,
-            State::Elected | State::Listening | State::Resigned | State::Stopped => show.term,
+            State::Elected | State::Listening | State::Resigned | State::Stopped => desired.term,
         };
         Ballot {
             slot: self.config.slot,
             seq: seq_after(self.seq),
-            state: show.state,
-            term: show.term,
+            state: desired.state,
+            term: desired.term,
             held,
             highest_round: self.highest_round,
             config_gen: self.config.config_gen,
@@ -157,18 +160,19 @@ impl<'m> Voter<'m> {
             boot: self.identity.boot,
             endpoint: self.office().and_then(|office| office.endpoint),
             leaving: self.leaving,
-            vacant: show.state == State::Stopped && held != Term::NONE && held == self.vacated,
+            vacant: desired.state == State::Stopped && held != Term::NONE && held == self.vacated,
         }
     }
 
-    pub(super) fn on_look_step(&mut self, now: Instant, nth: u64, done: Completion<'m>) {
-        let Some(is_gone) = self.look.handle_read(nth, done, self.config.volume.fsid) else {
+    pub(super) fn on_device_check_read(&mut self, now: Instant, nth: u64, done: Completion<'m>) {
+        let Some(is_gone) = self.device_check.handle_read(nth, done, self.config.volume.fsid)
+        else {
             return;
         };
-        let Writing::Look(at) = core::mem::replace(&mut self.writing, Writing::Idle) else {
-            unreachable!("no such request is out")
+        let Writing::DeviceCheck(at) = core::mem::replace(&mut self.writing, Writing::Idle) else {
+            unreachable!("no such request is in flight")
         };
-        if is_gone { self.on_volume_gone(now) } else { self.looked = Some(at) }
+        if is_gone { self.on_volume_gone(now) } else { self.device_checked_at = Some(at) }
     }
 
     pub(super) fn on_write_step(&mut self, now: Instant, done: Completion<'m>) {
@@ -180,25 +184,25 @@ impl<'m> Voter<'m> {
             (Writing::Write(sent), Ok(())) => self.writing = Writing::FlushDue(sent),
             (Writing::Flush(sent), Ok(())) => {
                 self.writes_failed = 0;
-                // No other write has begun since.
+                // No other write has started since this one.
                 self.durable = self.writes;
-                self.shown = Some((sent.state, sent.term));
-                self.on_leaving_shown(sent.leaving);
+                self.durable_state = Some((sent.state, sent.term));
+                self.on_leaving_durable(sent.leaving);
                 if matches!(self.trouble, Some(Trouble::OwnWrite(_))) {
                     self.trouble = None;
                 }
-                self.on_shown(now, sent);
+                self.on_write_durable(now, sent);
             }
             (Writing::Write(sent) | Writing::Flush(sent), Err(error)) => {
                 self.on_write_failed(now, sent, error);
             }
-            (Writing::Idle | Writing::Look(_) | Writing::FlushDue(_), _) => {
-                unreachable!("no such request is out")
+            (Writing::Idle | Writing::DeviceCheck(_) | Writing::FlushDue(_), _) => {
+                unreachable!("no such request is in flight")
             }
         }
     }
 
-    /// Something else stands where the volume was: nothing is written there.
+    /// Refuses the voter without a further write, because the device no longer holds the volume.
     fn on_volume_gone(&mut self, now: Instant) {
         match self.phase {
             Phase::Stopping { .. } => self.end(Some(Refusal::VolumeGone)),
@@ -206,7 +210,7 @@ impl<'m> Voter<'m> {
             | Phase::Joining { .. }
             | Phase::Following { .. }
             | Phase::Claiming { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Taking { .. }
             | Phase::Leading(_)
             | Phase::Draining { .. }
@@ -215,16 +219,16 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// The own block durably shows whether this voter is leaving.
-    fn on_leaving_shown(&mut self, leaving: bool) {
-        self.leaving_shown = leaving;
+    /// Records the durable value of the `leaving` flag.
+    fn on_leaving_durable(&mut self, leaving: bool) {
+        self.leaving_durable = leaving;
         if leaving && self.leaving && self.leaving_scan.is_none() {
             self.leaving_scan = Some(self.scan.number() + 1);
         }
     }
 
-    /// The own block durably shows this.
-    fn on_shown(&mut self, now: Instant, sent: Sent) {
+    /// Advances the phase after `sent` has become durable.
+    fn on_write_durable(&mut self, now: Instant, sent: Sent) {
         let lease_from = if is_active(Mutant::LeaseFromCompletion) { now } else { sent.at };
         let lease_end = lease_from.plus(self.config.timing.lease());
         match &mut self.phase {
@@ -236,7 +240,7 @@ impl<'m> Voter<'m> {
                 let term = *term;
                 if (sent.state, sent.term) == (State::Claiming, term) {
                     let scan = self.scan.number() + 1;
-                    self.phase = Phase::Looking { term, scan, lease_end };
+                    self.phase = Phase::Verifying { term, scan, lease_end };
                     if is_active(Mutant::ClaimWithoutLook) {
                         self.phase = Phase::Taking { term, lease_end };
                     }
@@ -245,7 +249,7 @@ impl<'m> Voter<'m> {
             Phase::Taking { term, .. } => {
                 let term = *term;
                 if (sent.state, sent.term) == (State::Elected, term) {
-                    self.take_office(now, term, lease_end);
+                    self.become_leader(now, term, lease_end);
                 }
             }
             Phase::Leading(office) => {
@@ -268,18 +272,18 @@ impl<'m> Voter<'m> {
             Phase::Stopping { refusal } => {
                 let refusal = *refusal;
                 if sent.state == State::Stopped {
-                    self.has_let_go(refusal, Ok(()));
+                    self.on_slot_released(refusal, Ok(()));
                 }
             }
             Phase::Watching { .. }
             | Phase::Following { .. }
-            | Phase::Looking { .. }
+            | Phase::Verifying { .. }
             | Phase::Draining { .. }
             | Phase::Ended(_) => {}
         }
     }
 
-    fn take_office(&mut self, now: Instant, term: Term, lease_end: Instant) {
+    fn become_leader(&mut self, now: Instant, term: Term, lease_end: Instant) {
         self.held = term;
         if now >= lease_end {
             self.withdraw(now);
@@ -300,18 +304,19 @@ impl<'m> Voter<'m> {
 
     fn on_write_failed(&mut self, now: Instant, sent: Sent, error: IoError) {
         self.writes_failed = self.writes_failed.saturating_add(1);
-        self.retry_at = now.plus(self.config.timing.pause(self.writes_failed));
-        self.shown = None;
+        self.retry_at = now.plus(self.config.timing.backoff(self.writes_failed));
+        self.durable_state = None;
         self.trouble = Some(Trouble::OwnWrite(error));
         match &self.phase {
-            Phase::Claiming { .. } | Phase::Looking { .. } | Phase::Taking { .. } => {
+            Phase::Claiming { .. } | Phase::Verifying { .. } | Phase::Taking { .. } => {
                 self.withdraw(now);
             }
             Phase::Stopping { refusal } if sent.state == State::Stopped => {
                 let refusal = *refusal;
-                self.has_let_go(refusal, Err(error));
+                self.on_slot_released(refusal, Err(error));
             }
-            // That was under way before, and the one attempt is still to be made.
+            // The failed write predates the shutdown. The one attempt to write `Stopped` is still
+            // to be made.
             Phase::Stopping { .. } => self.retry_at = Instant::default(),
             Phase::Watching { .. }
             | Phase::Joining { .. }
