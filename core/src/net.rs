@@ -1,57 +1,62 @@
-//! Messages between nodes, delivered once and in order, whatever happens to connections.
+//! Sessions between nodes: exactly-once, in-order message delivery across connection failures.
 //!
 //! ```text
 //!   owner (server or client node)
 //!     |  request, answer, recorded        head, take
-//!   session    numbers, keeps, resends; drops what comes twice      one per client
-//!   greeting   proves the key; says where the session goes on       one per connection
-//!   record     length and checksum now; a cipher's place later      one per connection
+//!   session    sequence numbers, retransmission, deduplication      one per client
+//!   greeting   authentication; where to resume the session          one per connection
+//!   record     length and checksum; the place for a future cipher   one per connection
 //!     |  send_bytes, sent                 recv_space, received
 //!   driver (sockets, or the simulator)
 //! ```
 //!
-//! A server has [`ServerSessions`], a table of connections and sessions; a client has one
-//! [`ClientSession`]. Both do nothing by themselves: events and the time come in, `step` works,
-//! `poll_` functions tell what has come out of it.
+//! A server has [`ServerSessions`], a table of connections and sessions. A client has one
+//! [`ClientSession`]. Neither performs I/O: the caller passes in events and the time, calls `step`,
+//! and collects the results from the `poll_` functions.
+//!
+//! A received message is *offered* to the owner by `head` and consumed by `take`. The owner calls
+//! `recorded` once it has recorded the outcome and no longer needs a retransmission.
 //!
 //! # Invariants
 //!
-//! * A message is offered to its receiver's owner until it is taken, taken once, and only after all
-//!   messages sent before it, for as long as both ends' sessions live. A server's sessions live as
-//!   long as its term, a client's as long as the mount.
-//! * A request is kept by its sender until its answer has been taken. To a server of another term
-//!   it is sent again, with all other unanswered ones, in order; but for those that belong to one
-//!   term, which are dropped, and so are answers meant for the old server.
-//! * An answer is kept by its sender until the receiver's acknowledgement covers it: the owner
-//!   there has said that the outcomes of it and of all messages before it are recorded.
-//! * Nothing but its slot is given to a connection that has not proved the key, and it keeps no
-//!   connection from being served that has.
-//! * Whatever a peer sends, it is either a message as it was sent or the end of the connection,
-//!   with a reason. The end of a connection is never the end of a session.
+//! * While both ends of a session exist, each message is offered until it is taken, is taken once,
+//!   and is taken only after all messages sent before it. A server's sessions last for its term,
+//!   and a client's for the lifetime of the mount.
+//! * A sender keeps a request until it has taken the answer. A client resends all unanswered
+//!   requests, in order, to the server of a new term. It drops requests that are valid for one term
+//!   only, and answers addressed to the old server.
+//! * A sender keeps an answer until the receiver acknowledges it, which means that the receiving
+//!   owner has recorded the outcome of that message and of all earlier ones.
+//! * An unauthenticated connection gets no resource other than its slot, and never prevents an
+//!   authenticated connection from being served.
+//! * Any input from a peer either yields a message exactly as it was sent, or closes the connection
+//!   with a reason. Closing a connection never ends a client's session.
 //!
-//! # Why nothing gets stuck
+//! # Flow control and freedom from deadlock
 //!
-//! The greeting tells each end how many requests of the shared sort the other may have in its
-//! window; of every other kind there is at most one. A request leaves its sender's window when the
-//! acknowledgement of its answer is on its way, at the latest with the next request. So the
-//! receiver never holds more requests and unacknowledged answers than the windows: it has room for
-//! every request that may come and for every answer to it, reserved when the session is carved, and
-//! a peer that sends more is at fault. An owner that has room for its windows can therefore always
-//! take what stands at the head of a connection, without waiting for a message behind it. Under
-//! that condition each end always reads on, each byte sent is read, and each answer, once given,
-//! arrives. Recording an outcome must not wait for a later message of the same peer either, since
-//! the acknowledgement goes in order, and a window's place is free again only when the answer's is
-//! on its way: what a request sets going may wait, the note of it may not. Acknowledgements need no
-//! room of their own: they travel in every frame, or alone when there is none to travel in.
+//! The greeting tells each end how many requests the other may have in the shared window. Every
+//! other kind of request has a window of one. A request leaves its sender's window when the
+//! acknowledgement of its answer is sent, at the latest with the next request. A receiver therefore
+//! never holds more requests and unacknowledged answers than the windows allow. Space for every
+//! possible request and for its answer is reserved when the session is carved, and a peer that
+//! sends more violates the protocol.
 //!
-//! Nor does what waits at an owner for a place in the window stand in anybody's way. Requests that
-//! may take long have a window of one each, which nothing else uses. The shared window's requests
-//! are answered when they are taken; in particular those about locks: a lock that is waited for
-//! takes up a place in the lock server's queue, which has its own bound and its own refusal, and
-//! none in a window. So however many locks are waited for, each release gets through, and each
-//! revoke; and a transaction that a revoke waits for has a window of its own.
+//! An owner that has space for its windows can thus always take the message at the head of a
+//! connection without waiting for a later one. Under that condition each end keeps reading, every
+//! byte sent is read, and every answer arrives. Recording an outcome must not wait for a later
+//! message from the same peer either, because acknowledgements are cumulative and a window entry is
+//! freed only when its answer is acknowledged. The work that a request starts may wait, but
+//! recording the request may not. Acknowledgements need no space of their own: every frame carries
+//! one, and an empty frame is sent if there is no other.
 //!
-//! What this module deliberately doesn't know: the volume, who leads, and what messages ask for.
+//! Requests that wait in an owner for window space do not cause deadlock either. Each kind of
+//! request that may take long has its own window of one. Requests in the shared window, in
+//! particular lock requests, are answered as soon as they are taken. A blocked lock request
+//! occupies an entry in the lock server's queue, which has its own limit and its own refusal, and
+//! no window entry. Every release and revocation therefore gets through however many lock requests
+//! are blocked, and a transaction that a revocation waits for has its own window.
+//!
+//! This module does not access the volume, find the leader, or interpret requests.
 
 mod asking;
 mod client;
@@ -83,10 +88,10 @@ use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
 use core::time::Duration;
 
-/// Bytes of a cluster's key.
+/// Size of the cluster key in bytes.
 pub const KEY_BYTES: usize = 32;
 
-/// The secret that all nodes of a volume share. Never shown.
+/// The secret shared by all nodes of a volume. `Debug` does not print it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterKey(pub [u8; KEY_BYTES]);
 
@@ -96,28 +101,29 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// What two nodes must agree on before they talk.
+/// The parameters on which two nodes must agree in the greeting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cluster {
-    /// The volume.
+    /// The volume's id.
     pub fsid: u64,
-    /// Proved by both in every greeting.
+    /// The key with which both ends authenticate in every greeting.
     pub key: ClusterKey,
-    /// Oldest protocol version spoken.
+    /// Oldest supported protocol version.
     pub version_min: u16,
-    /// Newest protocol version spoken.
+    /// Newest supported protocol version.
     pub version_max: u16,
-    /// Features known.
+    /// Supported features.
     pub features: u64,
-    /// Those of them that this node can't do without.
+    /// The subset of `features` that the peer must support too.
     pub features_required: u64,
-    /// The server's incarnation: its own, or what a client has read in its quorum block. So nobody
-    /// is served who uses another device than the server, such as a copy with the same key.
+    /// The server's incarnation: on a server its own, on a client the one read from the server's
+    /// quorum block. This keeps out a client that uses a different device than the server, such as
+    /// a copy with the same key.
     pub server: Incarnation,
 }
 
 impl Cluster {
-    /// This code's versions and features, for a volume, of whose servers none is known yet.
+    /// Returns this build's versions and features for a volume, with no server known yet.
     #[must_use]
     pub const fn new(fsid: u64, key: ClusterKey) -> Cluster {
         Cluster {
@@ -137,22 +143,22 @@ impl Cluster {
     }
 }
 
-/// How long things wait. These bound waiting only; nothing is decided by them but the end of a
-/// connection.
+/// Connection timeouts and intervals. They only limit waiting: the sole effect of a timeout is to
+/// close a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// An acknowledgement waits this long for a frame to travel in.
+    /// Maximum delay of an acknowledgement while it waits for a frame to carry it.
     pub ack_delay: Duration,
-    /// Something is sent at least this often.
+    /// Maximum interval between two frames sent.
     pub keepalive: Duration,
-    /// A connection whose peer is not heard for this long ends.
+    /// Idle timeout: a connection is closed if nothing is received for this long.
     pub silence: Duration,
-    /// A greeting takes at most this long.
+    /// Timeout for the greeting.
     pub greeting: Duration,
 }
 
 impl Timing {
-    /// For nodes in one machine room.
+    /// Timing for nodes in one data center.
     pub const DEFAULT: Timing = Timing {
         ack_delay: Duration::from_millis(20),
         keepalive: Duration::from_secs(1),
@@ -160,81 +166,81 @@ impl Timing {
         greeting: Duration::from_secs(5),
     };
 
-    /// A peer that was not heard for this long has missed two chances to be: it may be gone.
-    /// Nothing ends for that alone.
+    /// Returns the time without input after which a peer is suspect: two missed keepalives. This
+    /// alone closes nothing.
     #[must_use]
     pub const fn doubt(&self) -> Duration {
         self.keepalive.saturating_mul(2)
     }
 
-    /// Whether a peer that works is heard in time.
+    /// Returns true if a healthy peer meets the timeouts.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        // An acknowledgement that waits longer than the next frame makes no sense.
+        // An acknowledgement cannot usefully wait longer than for the next keepalive.
         self.ack_delay <= self.keepalive
-            // One lost chance to send in time must not look like silence.
+            // One missed keepalive must not trigger the idle timeout.
             && self.doubt() < self.silence
             && !self.keepalive.is_zero()
             && !self.greeting.is_zero()
     }
 }
 
-/// Why a connection ended.
+/// The reason why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// The peer closed it, or the network did.
+    /// The peer or the network closed it.
     Closed,
-    /// What arrived is not a record.
+    /// An invalid record was received.
     Record(BadRecord),
-    /// What arrived is not a greeting, a frame or a payload.
+    /// A malformed greeting, frame or payload was received.
     Malformed(Malformed),
-    /// What arrived is well formed, but may not be said here.
+    /// A well-formed message violated the protocol.
     Breach(Breach),
-    /// The peer was not heard for too long.
+    /// The idle timeout expired.
     Silent,
-    /// The greeting took too long.
+    /// The greeting timed out.
     Late,
-    /// The peer refuses to go on.
+    /// The peer refused the connection.
     Refused {
-        /// Why.
+        /// The reason given.
         error: ErrorCode,
-        /// Whether it proved the key. If not, anybody may have said so, and it is only a hint.
+        /// True if the refusal was authenticated. Otherwise it may be forged, and is only a hint.
         proven: bool,
     },
-    /// This node refuses to go on, and has told the peer why.
+    /// This node refused the connection and sent the reason to the peer.
     Refusing(ErrorCode),
-    /// The server leads an older term than one that was greeted before.
+    /// The server leads an older term than a server that admitted this client earlier.
     OldTerm(Term),
     /// The client has a newer connection.
     Replaced,
-    /// The session is over: the farewell was answered.
+    /// The session ended: the farewell was answered.
     Farewell,
-    /// The knock was heard.
+    /// The reachability probe was answered.
     Knocked,
-    /// The owner wanted it.
+    /// The owner closed it.
     Dropped,
 }
 
-/// What may not be said here.
+/// A protocol violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breach {
-    /// Messages are missing before this one.
+    /// There is a gap in the sequence numbers before this message.
     Gap,
-    /// Acknowledged, or said to be received, is what was never sent, or less than before.
+    /// The peer acknowledged a message that was never sent, or its acknowledgement went backwards.
     Ack,
-    /// The names of requests don't count up.
+    /// Request ids are not increasing.
     RequestOrder,
-    /// The sender does not ask this kind of request.
+    /// The sender is not allowed to send this kind of request.
     Asker,
-    /// More requests are unanswered than was agreed.
+    /// More requests are unanswered than the negotiated window allows.
     Window,
-    /// The answer belongs to no request.
+    /// The answer matches no request.
     Unasked,
-    /// The session that goes on at one end is not there at the other.
+    /// The two ends disagree about the session to resume.
     Resume,
-    /// The client has another id than before, or none.
+    /// The client id has changed or is missing.
     Identity,
-    /// A guest asks for more than reports: the status, and how full the volume is.
+    /// An admin connection sent a request that only a client may send.
     Guest,
 }
 

@@ -1,4 +1,4 @@
-//! A client's greeting on a connection: its records go through the connection's buffers.
+//! The client side of the greeting, run over a connection's buffers.
 //!
 //! ```text
 //!   begin --hello--> Challenge --proof--> Welcome --> Admitted
@@ -6,9 +6,9 @@
 //!
 //! # Invariants
 //!
-//! * Nothing but records of the greeting is read or written until it is over.
+//! * Only greeting records are read or written until the greeting is complete.
 //!
-//! What this file deliberately doesn't know: what the connection is for, and how long it may take.
+//! The caller enforces the greeting timeout.
 
 use super::greeting::{Admitted, Asker};
 use super::line::Line;
@@ -17,17 +17,17 @@ use crate::format::wire::greeting::{Greeting, RANDOM_BYTES};
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
-/// A greeting under way.
+/// A greeting in progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Asking {
-    /// The challenge is waited for.
+    /// Waiting for the challenge.
     Challenge(Asker),
-    /// The welcome is.
+    /// Waiting for the welcome.
     Welcome(Asker),
 }
 
 impl Asking {
-    /// Says hello on a new connection.
+    /// Sends the hello on a new connection.
     pub(super) fn begin(
         now: Instant,
         cluster: &Cluster,
@@ -42,7 +42,7 @@ impl Asking {
         Asking::Challenge(asker)
     }
 
-    /// Goes on with what was received. What came of it, when it is over.
+    /// Processes received records. Returns the result once the greeting is complete.
     pub(super) fn advance(
         &mut self,
         now: Instant,

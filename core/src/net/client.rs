@@ -1,21 +1,22 @@
-//! A client's session with whoever leads.
+//! A client's session with the current leader.
 //!
 //! ```text
 //!   Idle --connect--> Greeting --> Open
-//!    ^                   |          |      refused, silent, closed, breach,
+//!    ^                   |          |      refused, timeout, closed, protocol violation,
 //!    |                   v          v      disconnect, farewell answered
 //!    +----poll_close--- Over <------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * There is one connection, so the old one is closed before another server is greeted.
-//! * Messages flow only to and from a server of the newest term that has ever welcomed this client;
-//!   one of an older term is refused. Greeting a newer term renews the session: what was taken from
-//!   the older server can't be answered any more, and nothing more of it is offered.
-//! * The client's id is that of the first welcome, for ever.
+//! * There is at most one connection, so the old one is closed before another server is greeted.
+//! * Messages are exchanged only with a server of `term`, the newest term that has admitted this
+//!   client. A server of an older term is refused. Admission in a newer term renews the session:
+//!   requests taken from the old server can no longer be answered, and none of its remaining
+//!   messages is offered.
+//! * `client` is set by the first welcome, and only `restart` changes it.
 //!
-//! What this file deliberately doesn't know: where servers are, and when to try again.
+//! The caller finds the leader and decides when to reconnect.
 
 use super::asking::Asking;
 use super::greeting::Admitted;
@@ -38,43 +39,43 @@ use outrider_hal::{Instant, StreamId};
 /// Sizes of a client's session and its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientSessionLimits {
-    /// The session's windows.
+    /// The session's window sizes.
     pub session: SessionLimits,
-    /// The connection's buffers.
+    /// The connection's buffer sizes.
     pub line: LineLimits,
 }
 
-/// What a client's session is for.
+/// The configuration of a client's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientSessionConfig {
-    /// What both ends must agree on.
+    /// The parameters on which both ends must agree.
     pub cluster: Cluster,
-    /// How long things wait.
+    /// Timeouts and intervals.
     pub timing: Timing,
-    /// What its connections are for.
+    /// The purpose of the session's connections.
     pub role: Role,
-    /// Drawn at random for this mount.
+    /// A random value, new for each mount.
     pub nonce: [u8; 16],
-    /// Where it runs.
+    /// The machine and boot on which the client runs.
     pub machine: Machine,
     /// The mount is read-only.
     pub read_only: bool,
 }
 
-/// Something that has happened to a client's session.
+/// An event of a client's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientSessionEvent {
-    /// A server has welcomed the client.
+    /// A server has admitted the client.
     Up {
-        /// Its term.
+        /// The server's term.
         term: Term,
         /// The client's id.
         client: ClientId,
-        /// It is another server than before, or the first: the session was renewed. This is said
-        /// even if the connection has ended since.
+        /// True if the session was renewed, because this is the first server or a different one
+        /// than before. Such an event is reported even if the connection has ended since.
         renewed: bool,
     },
-    /// A message stands at the head. Said once for each.
+    /// A message is ready at the head. Reported once per message.
     Message,
 }
 
@@ -86,27 +87,27 @@ enum Phase {
     Over(End),
 }
 
-/// A client's session, and its connection, if there is one.
+/// A client's session and its connection, if any.
 pub struct ClientSession<'m> {
     config: ClientSessionConfig,
     client: Option<ClientId>,
-    /// The newest term that has welcomed this client.
+    /// The newest term that has admitted this client.
     term: Term,
-    /// The term that the session goes on in; none before the first welcome.
+    /// The term of the current session; `Term::NONE` before the first welcome.
     session_term: Term,
     attempt: u64,
     session: Session<'m, Client>,
     line: Line<'m>,
     phase: Phase,
     stream: Option<StreamId>,
-    /// What was agreed on with the last server.
+    /// The features negotiated with the last server.
     features: u64,
-    /// When the greeting must be over.
+    /// Deadline for the greeting.
     deadline: Instant,
     /// The answer to the farewell was taken.
-    parted: bool,
+    farewell_done: bool,
     up: Option<ClientSessionEvent>,
-    message_told: bool,
+    message_reported: bool,
 }
 
 impl<'m> ClientSession<'m> {
@@ -136,24 +137,24 @@ impl<'m> ClientSession<'m> {
             stream: None,
             features: 0,
             deadline: Instant(0),
-            parted: false,
+            farewell_done: false,
             up: None,
-            message_told: false,
+            message_reported: false,
         })
     }
 
-    /// Takes note of what the quorum block shows of the server that is greeted next.
+    /// Records the incarnation, read from its quorum block, of the server to be greeted next.
     pub fn has_read(&mut self, server: Incarnation) {
         self.config.cluster.server = server;
     }
 
-    /// Greets the server at the other end of a new connection.
+    /// Starts the greeting on a new connection.
     ///
     /// # Panics
     ///
-    /// If there is a connection already: it must be closed first.
+    /// If there is already a connection. Close it first.
     pub fn connect(&mut self, now: Instant, stream: StreamId, random: [u8; RANDOM_BYTES]) {
-        assert!(self.is_idle(), "one connection at a time");
+        assert!(self.is_idle(), "a connection is still open");
         self.attempt += 1;
         let greeting = Greeting {
             role: self.config.role,
@@ -174,83 +175,85 @@ impl<'m> ClientSession<'m> {
         self.phase = Phase::Greeting(asking);
     }
 
-    /// Begins again as another client, after an eviction or a farewell: with a new nonce, without
-    /// an id, and without any message. Servers of older terms stay refused.
+    /// Restarts as a new client after an eviction or a farewell, with a new nonce, no id and no
+    /// messages. Servers of older terms are still refused.
     ///
     /// # Panics
     ///
-    /// If there is a connection: it must be closed first.
+    /// If there is a connection. Close it first.
     pub fn restart(&mut self, nonce: [u8; 16]) {
-        assert!(self.is_idle(), "one connection at a time");
+        assert!(self.is_idle(), "a connection is still open");
         self.config.nonce = nonce;
         self.client = None;
         self.session_term = Term::NONE;
         self.attempt = 0;
-        self.parted = false;
+        self.farewell_done = false;
         self.session.clear();
     }
 
-    /// Forgets all messages, after an eviction: a farewell is all that follows. It is the same
-    /// client still.
+    /// Discards all messages after an eviction, when only a farewell remains to be sent. The client
+    /// keeps its identity.
     ///
     /// # Panics
     ///
-    /// If there is a connection: it must be closed first.
+    /// If there is a connection. Close it first.
     pub fn forget_messages(&mut self) {
-        assert!(self.is_idle(), "one connection at a time");
+        assert!(self.is_idle(), "a connection is still open");
         self.session_term = Term::NONE;
         self.session.clear();
     }
 
-    /// Ends the connection, if there is one. The session lives on.
+    /// Closes the connection, if any. The session persists.
     pub fn disconnect(&mut self) {
         self.end(End::Dropped);
     }
 
-    /// The connection has ended by itself.
+    /// Reports that the peer or the network closed the connection.
     pub fn closed(&mut self, stream: StreamId) {
         if self.stream == Some(stream) {
             self.end(End::Closed);
         }
     }
 
-    /// Whether there is no connection, so that `connect` may be called.
+    /// Returns true if there is no connection, so that `connect` may be called.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Idle)
     }
 
-    /// Whether messages flow.
+    /// Returns true if the connection is open for messages.
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.phase, Phase::Open)
     }
 
-    /// Whether the last server that welcomed the client has these features too.
+    /// Returns true if all of `features` were negotiated with the last server that admitted the
+    /// client.
     #[must_use]
     pub fn has(&self, features: u64) -> bool {
         self.features & features == features
     }
 
-    /// Whether the farewell was answered: the session is over for good.
+    /// Returns true if the farewell was answered, which permanently ends the session.
     #[must_use]
     pub fn is_parted(&self) -> bool {
-        self.parted
+        self.farewell_done
     }
 
-    /// The newest term that has welcomed this client.
+    /// Returns the newest term that has admitted this client.
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// The client's id, once a server has given it.
+    /// Returns the client's id, once a server has assigned one.
     #[must_use]
     pub fn client(&self) -> Option<ClientId> {
         self.client
     }
 
-    /// Where the next bytes received go. Empty while nothing more can be taken.
+    /// Returns the buffer for the next received bytes. It is empty while no more input can be
+    /// accepted.
     pub fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match (self.stream == Some(stream), &self.phase) {
             (true, Phase::Greeting(_) | Phase::Open) => self.line.recv_space(),
@@ -258,7 +261,8 @@ impl<'m> ClientSession<'m> {
         }
     }
 
-    /// This many bytes were put at the start of `recv_space`, just given.
+    /// Reports that `len` bytes were written to the start of the buffer just returned by
+    /// `recv_space`.
     pub fn received(&mut self, now: Instant, stream: StreamId, len: usize) {
         if self.stream != Some(stream) {
             return;
@@ -269,7 +273,7 @@ impl<'m> ClientSession<'m> {
         }
     }
 
-    /// The next bytes to send.
+    /// Returns the next bytes to send.
     #[must_use]
     pub fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match (self.stream == Some(stream), &self.phase) {
@@ -278,15 +282,15 @@ impl<'m> ClientSession<'m> {
         }
     }
 
-    /// This many bytes from the start of `send_bytes` were sent.
+    /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if self.stream == Some(stream) {
             self.line.on_sent(len);
         }
     }
 
-    /// Does what is due, and puts what there is to send into the buffer. To be called after any
-    /// other call that may have given it something to do.
+    /// Handles timeouts and fills the send buffer. Call this after any other call that may have
+    /// produced work.
     pub fn step(&mut self, now: Instant) {
         if let Err(end) = self.try_step(now) {
             self.end(end);
@@ -300,14 +304,14 @@ impl<'m> ClientSession<'m> {
             Phase::Greeting(_) => self.advance(now),
             Phase::Open => {
                 self.line.advance(now, &mut self.session)?;
-                self.line.check_silence(now, &self.config.timing)?;
+                self.line.check_idle_timeout(now, &self.config.timing)?;
                 self.line.fill(now, &self.config.timing, &mut self.session);
-                self.part(now)
+                self.finish_farewell(now)
             }
         }
     }
 
-    /// When `step` must be called although nothing happens.
+    /// Returns the time at which `step` must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         match self.phase {
@@ -317,26 +321,27 @@ impl<'m> ClientSession<'m> {
         }
     }
 
-    /// When it is in doubt whether the server is still there, unless it is heard before. To be
-    /// asked after a `step`; none if no messages flow.
+    /// Returns the time at which the server becomes suspect unless input arrives first, or `None`
+    /// if the connection is not open. Call this after `step`.
     #[must_use]
     pub fn doubt_at(&self) -> Option<Instant> {
         self.is_up().then(|| self.line.doubt_at(&self.config.timing))
     }
 
-    /// What has happened.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<ClientSessionEvent> {
         if let Some(up) = self.up.take() {
             return Some(up);
         }
-        if self.message_told || !self.is_up() || self.line.message().is_none() {
+        if self.message_reported || !self.is_up() || self.line.message().is_none() {
             return None;
         }
-        self.message_told = true;
+        self.message_reported = true;
         Some(ClientSessionEvent::Message)
     }
 
-    /// A connection that has ended and must be closed, and why. After it the session is idle.
+    /// Returns a connection that has ended and must be closed, with the reason. The session is idle
+    /// afterwards.
     pub fn poll_close(&mut self) -> Option<(StreamId, End)> {
         let Phase::Over(end) = self.phase else {
             return None;
@@ -345,13 +350,13 @@ impl<'m> ClientSession<'m> {
         self.stream.take().map(|stream| (stream, end))
     }
 
-    /// How many messages are kept because they may have to be sent again.
+    /// Returns the number of messages kept for retransmission.
     #[must_use]
     pub fn kept(&self) -> usize {
         self.session.kept()
     }
 
-    /// The message at the head, until it is taken or the connection ends.
+    /// Returns the message at the head. It stays there until it is taken or the connection ends.
     #[must_use]
     pub fn head(&self) -> Option<Incoming<'_, Server>> {
         if self.is_up() { self.line.head::<Client>() } else { None }
@@ -364,34 +369,34 @@ impl<'m> ClientSession<'m> {
         }
         let part = self.line.message()?.part;
         let ticket = self.line.take(now, &mut self.session)?;
-        self.parted |= ticket.kind().is_last() && part == Part::Answer(None);
-        self.message_told = false;
+        self.farewell_done |= ticket.kind().is_last() && part == Part::Answer(None);
+        self.message_reported = false;
         if let Err(end) = self.line.advance(now, &mut self.session) {
             self.end(end);
         }
         Some(ticket)
     }
 
-    /// The outcome of this message is recorded.
+    /// Reports that the outcome of this message is recorded.
     pub fn recorded(&mut self, ticket: Ticket) {
         self.session.recorded(ticket);
     }
 
-    /// Whether a request of this kind can be sent.
+    /// Checks that a request of this kind can be sent.
     pub fn can_request(&self, kind: Kind) -> Result<(), NotSent> {
-        if self.parted { Err(NotSent::Leaving) } else { self.session.can_request(kind) }
+        if self.farewell_done { Err(NotSent::Leaving) } else { self.session.can_request(kind) }
     }
 
-    /// Sends a request to whoever leads, now or later.
+    /// Queues a request for the current or a future leader.
     pub fn request(&mut self, request: &ClientRequest<'_>) -> Result<RequestId, NotSent> {
-        if self.parted { Err(NotSent::Leaving) } else { self.session.request(request) }
+        if self.farewell_done { Err(NotSent::Leaving) } else { self.session.request(request) }
     }
 
     /// Answers a request that was taken.
     ///
     /// # Panics
     ///
-    /// If it was answered before, or the answer is of another kind.
+    /// If the request was already answered, or the answer is of a different kind.
     pub fn answer(
         &mut self,
         ticket: Ticket,
@@ -405,11 +410,12 @@ impl<'m> ClientSession<'m> {
             Phase::Idle | Phase::Over(_) => {}
             Phase::Greeting(_) | Phase::Open => {
                 // The server may close the connection as soon as it has the acknowledgement.
-                self.phase = Phase::Over(if self.parted { End::Farewell } else { end });
-                // That requests of the term before were dropped must be heard before more are made.
+                self.phase = Phase::Over(if self.farewell_done { End::Farewell } else { end });
+                // Keep a renewal event: the owner must learn that the previous term's requests were
+                // dropped before it makes new ones.
                 self.up =
                     self.up.filter(|up| matches!(up, ClientSessionEvent::Up { renewed: true, .. }));
-                self.message_told = false;
+                self.message_reported = false;
             }
         }
     }
@@ -461,7 +467,7 @@ impl<'m> ClientSession<'m> {
         Ok(())
     }
 
-    /// Whether the session begins anew at this server, if it may be talked to at all.
+    /// Checks that this server is acceptable. Returns true if the session must be renewed.
     fn renews(&self, term: Term, client: ClientId, fresh: bool) -> Result<bool, End> {
         if term < self.term && !is_active(Mutant::GrantOfOldTerm) {
             return Err(End::OldTerm(term));
@@ -469,17 +475,17 @@ impl<'m> ClientSession<'m> {
         if client == ClientId(0) || self.client.is_some_and(|known| known != client) {
             return Err(Breach::Identity.into());
         }
-        // Within a term a session is only lost when its farewell was answered.
+        // Within a term, a server drops a session only after it has answered the farewell.
         if term == self.session_term && fresh && !self.session.is_leaving() {
             return Err(Breach::Resume.into());
         }
         Ok(term != self.session_term || fresh)
     }
 
-    /// Ends the connection when the farewell's answer is taken, recorded and acknowledged.
-    fn part(&mut self, now: Instant) -> Result<(), End> {
+    /// Ends the connection once the answer to the farewell is taken, recorded and acknowledged.
+    fn finish_farewell(&mut self, now: Instant) -> Result<(), End> {
         let ack = self.session.ack();
-        if !self.parted || ack != self.session.received() {
+        if !self.farewell_done || ack != self.session.received() {
             return Ok(());
         }
         if self.line.ack_sent() != ack {

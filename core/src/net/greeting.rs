@@ -1,14 +1,15 @@
-//! Both ends of the greeting: four records, two proofs.
+//! Both sides of the greeting, a mutual authentication handshake of four records.
 //!
-//! Each end keeps a running hash of all records so far. A proof is a MAC, keyed with the cluster's
-//! key, over a label that names the direction and that hash, which holds both ends' random numbers:
-//! it fits no other connection and not the other direction. The seeds of the checksums afterwards
-//! come from the same hash.
+//! Each side keeps a running hash (the transcript) of all records so far. A proof is a MAC under
+//! the cluster key over a direction label and the transcript, which includes both sides' random
+//! numbers. It is therefore invalid on any other connection and in the other direction. The
+//! checksum seeds for later records are derived from the same transcript.
 //!
-//! The hash also takes in the server's incarnation, if both ends know how: the server's own at one
-//! end, and at the other what the client has read in the server's quorum block. A client that reads
-//! another device than the server writes proves nothing there, and believes nothing of it. Who only
-//! knocks may do so at a voter of which it has read nothing.
+//! If both sides support it, the transcript also includes the server's incarnation. The server uses
+//! its own, and the client uses the one it read from the server's quorum block. If the client reads
+//! a different device than the server writes, neither side accepts the other's proof. A
+//! reachability probe omits the incarnation, because it may go to a voter whose block the client
+//! has not read.
 //!
 //! ```text
 //!   Asker:     ask -> Hello    on_challenge -> Proof     on_welcome -> Admitted
@@ -17,11 +18,9 @@
 //!
 //! # Invariants
 //!
-//! * Before `on_proof` succeeds nothing that the client said is believed, and before `on_welcome`
-//!   succeeds nothing that the server said.
+//! * Nothing that the client sent is trusted before `on_proof` succeeds, and nothing that the
+//!   server sent before `on_welcome` succeeds.
 //! * MACs are compared in constant time.
-//!
-//! What this file deliberately doesn't know: connections, sessions, and who may be admitted.
 
 use super::{Cluster, End};
 use crate::format::Term;
@@ -35,33 +34,33 @@ use blake2::digest::{FixedOutput, KeyInit, Mac, Update};
 use blake2::{Blake2s256, Blake2sMac256};
 use zerocopy::IntoBytes;
 
-/// Seeds of the checksums of all records after the greeting.
+/// Checksum seeds for all records after the greeting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Seeds {
     pub(super) to_server: u32,
     pub(super) to_client: u32,
 }
 
-/// What a client learns from a welcome.
+/// The result of a successful greeting on the client.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Admitted {
     pub(super) term: Term,
-    /// What both ends know.
+    /// The negotiated features.
     pub(super) features: u64,
     pub(super) admission: Admission,
     pub(super) seeds: Seeds,
 }
 
-/// The client's end of a greeting.
+/// The client side of a greeting.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asker {
     transcript: Transcript,
     role: Role,
-    /// What both ends know, once the server has said so.
+    /// The negotiated features, once the challenge has been received.
     features: u64,
 }
 
-/// The server's end of a greeting.
+/// The server side of a greeting.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Answerer {
     transcript: Transcript,
@@ -90,7 +89,7 @@ impl Asker {
         (Asker { transcript, role: greeting.role, features: 0 }, hello)
     }
 
-    /// Checks what the server offers, and proves the key.
+    /// Validates the server's challenge and returns the client's proof.
     pub(super) fn on_challenge(&mut self, cluster: &Cluster, body: &[u8]) -> Result<Proof, End> {
         let (challenge, error) = Challenge::parse(body)?;
         if let Some(error) = error {
@@ -116,7 +115,7 @@ impl Asker {
         Ok(proof)
     }
 
-    /// Checks that the server knows the key, and then what it says.
+    /// Authenticates the server's welcome, then returns its contents.
     pub(super) fn on_welcome(mut self, cluster: &Cluster, body: &[u8]) -> Result<Admitted, End> {
         let (welcome, outcome) = Welcome::parse(body)?;
         let unsigned = Welcome { mac: [0; MAC_BYTES], ..*welcome };
@@ -133,7 +132,8 @@ impl Asker {
 }
 
 impl Answerer {
-    /// Checks whether the client can be talked to at all. The challenge goes out in either case.
+    /// Checks that the client's volume, version and features are compatible. The returned challenge
+    /// is sent in either case.
     pub(super) fn on_hello(
         cluster: &Cluster,
         random: [u8; RANDOM_BYTES],
@@ -162,7 +162,7 @@ impl Answerer {
         Ok((challenge, Ok(Answerer { transcript, greeting, features })))
     }
 
-    /// Checks that the client knows the key. False means that it doesn't.
+    /// Verifies the client's proof. Returns false if authentication fails.
     pub(super) fn on_proof(&mut self, cluster: &Cluster, body: &[u8]) -> Result<bool, End> {
         let proof = Proof::parse(body)?;
         let proven = self.transcript.verify(cluster, Label::Proof, &(), &proof.mac);
@@ -170,17 +170,17 @@ impl Answerer {
         Ok(proven)
     }
 
-    /// What both have agreed on.
+    /// Returns the negotiated features.
     pub(super) fn features(&self) -> u64 {
         self.features
     }
 
-    /// What the client said in its hello.
+    /// Returns the contents of the client's hello.
     pub(super) fn greeting(&self) -> &Greeting {
         &self.greeting
     }
 
-    /// Proves the key, and ends the greeting.
+    /// Builds the authenticated welcome that completes the greeting.
     pub(super) fn welcome(
         mut self,
         cluster: &Cluster,
@@ -209,7 +209,7 @@ fn common_version(cluster: &Cluster, hello: &Hello) -> Result<u16, ErrorCode> {
     Ok(version)
 }
 
-/// What a code is made for. Two uses never share one.
+/// The domain separation label of a MAC. Each use has its own.
 #[derive(Debug, Clone, Copy)]
 enum Label {
     Proof,
@@ -241,7 +241,8 @@ impl Transcript {
         self.0 = hash.finalize_fixed().into();
     }
 
-    /// Takes in which server it is, of which who knocks need not know.
+    /// Adds the server's incarnation, except for reachability probes, whose sender need not know
+    /// it.
     fn add_server(&mut self, cluster: &Cluster, role: Role, features: u64) {
         let knows = match role {
             Role::Mount | Role::Status => true,
@@ -255,7 +256,7 @@ impl Transcript {
 
     fn keyed(&self, cluster: &Cluster, label: Label, more: &[u8]) -> Blake2sMac256 {
         let mut mac = <Blake2sMac256 as KeyInit>::new_from_slice(&cluster.key.0)
-            .expect("a key is as long as the function takes");
+            .expect("the key has a valid length for the MAC");
         Update::update(&mut mac, label.text());
         Update::update(&mut mac, &self.0);
         Update::update(&mut mac, more);

@@ -1,17 +1,18 @@
-//! Showing a voter that this node reaches it: a greeting that opens nothing.
+//! Reachability probes: a greeting that opens no session, and shows a voter that this node can
+//! reach it.
 //!
 //! ```text
-//!   Idle --knock--> Greeting --heard--> Over --poll_close--> Idle
-//!                      |                 ^
-//!                      +-----------------+  closed, late, refused, malformed
+//!   Idle --probe--> Greeting --welcome--> Over --poll_close--> Idle
+//!                      |                   ^
+//!                      +-------------------+  closed, timeout, refused, malformed
 //! ```
 //!
 //! # Invariants
 //!
-//! * One connection at a time, which ends with the welcome, or when the greeting takes too long.
-//! * It has room for the records of a greeting, and for nothing else.
+//! * There is at most one connection. It ends with the welcome or at the greeting timeout.
+//! * The buffers are sized for greeting records only.
 //!
-//! What this file deliberately doesn't know: who is knocked at, and when.
+//! The caller decides which voter to probe, and when.
 
 use super::asking::Asking;
 use super::greeting::Admitted;
@@ -25,19 +26,19 @@ use crate::format::wire::greeting::{
 };
 use outrider_hal::{Instant, StreamId};
 
-/// Room for any record of a greeting.
+/// Size of the largest greeting record.
 const RECORD_BYTES: u32 = (GREETING_BYTES_MAX + OVERHEAD_BYTES) as u32;
 
-/// What a knock is made with.
+/// The configuration of a reachability probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KnockConfig {
-    /// What both ends must agree on.
+    /// The parameters on which both ends must agree.
     pub cluster: Cluster,
-    /// How long things wait.
+    /// Timeouts and intervals.
     pub timing: Timing,
-    /// Drawn at random for this mount: by it a voter tells those who knock apart.
+    /// A random value, new for each mount. A voter uses it to distinguish the mounts that probe it.
     pub nonce: [u8; 16],
-    /// Where it runs.
+    /// The machine and boot on which the mount runs.
     pub machine: Machine,
 }
 
@@ -48,24 +49,24 @@ enum Phase {
     Over(End),
 }
 
-/// One node's knocks at one voter.
+/// Sends one node's reachability probes to one voter.
 pub struct Knock<'m> {
     config: KnockConfig,
     line: Line<'m>,
     phase: Phase,
     stream: Option<StreamId>,
-    /// Counts its connections.
+    /// Number of connections made.
     attempt: u64,
-    /// When the greeting must be over.
+    /// Deadline for the greeting.
     deadline: Instant,
     leads: Option<Term>,
 }
 
 impl<'m> Knock<'m> {
-    /// Carves one.
+    /// Carves the probe's buffers from `arena`.
     pub fn carve(arena: &mut Arena<'m>, config: KnockConfig) -> Result<Knock<'m>, ArenaFull> {
         let recv = arena.slice(RECORD_BYTES, |_| 0)?;
-        // Hello and proof.
+        // Space for the hello and the proof.
         let send = arena.slice(2 * RECORD_BYTES, |_| 0)?;
         Ok(Knock {
             config,
@@ -78,12 +79,12 @@ impl<'m> Knock<'m> {
         })
     }
 
-    /// Knocks at the voter at the other end of a new connection. `lost` is the newest term that
-    /// has welcomed the mount.
+    /// Starts a probe on a new connection to the voter. `lost` is the newest term that has admitted
+    /// the mount.
     ///
     /// # Panics
     ///
-    /// If there is a connection already: it must be closed first.
+    /// If there is already a connection. Close it first.
     pub fn knock(
         &mut self,
         now: Instant,
@@ -91,7 +92,7 @@ impl<'m> Knock<'m> {
         lost: Term,
         random: [u8; RANDOM_BYTES],
     ) {
-        assert!(self.is_idle(), "one connection at a time");
+        assert!(self.is_idle(), "a connection is still open");
         self.attempt += 1;
         let greeting = Greeting {
             role: Role::Knock,
@@ -113,38 +114,39 @@ impl<'m> Knock<'m> {
         self.phase = Phase::Greeting(asking);
     }
 
-    /// Whether there is no connection, so that `knock` may be called.
+    /// Returns true if there is no connection, so that a probe may be started.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Idle)
     }
 
-    /// Ends the connection, if there is one.
+    /// Closes the connection, if any.
     pub fn disconnect(&mut self) {
         self.end(End::Dropped);
     }
 
-    /// The connection has ended by itself.
+    /// Reports that the peer or the network closed the connection.
     pub fn closed(&mut self, stream: StreamId) {
         if self.stream == Some(stream) {
             self.end(End::Closed);
         }
     }
 
-    /// The term in which the voter leads, if it has answered the last knock so, and knows that it
-    /// has to write its quorum block before.
+    /// Returns the voter's term if it answered the last probe as the leader and supports
+    /// `FEATURE_ONE_DEVICE`, which makes it rewrite its quorum block before it answers.
     #[must_use]
     pub fn leads(&self) -> Option<Term> {
         self.leads
     }
 
-    /// Whether this is its connection.
+    /// Returns true if `stream` is this probe's connection.
     #[must_use]
     pub fn has(&self, stream: StreamId) -> bool {
         self.stream == Some(stream)
     }
 
-    /// Where the next bytes received go. Empty while nothing more can be taken.
+    /// Returns the buffer for the next received bytes. It is empty while no more input can be
+    /// accepted.
     pub fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match (self.has(stream), &self.phase) {
             (true, Phase::Greeting(_)) => self.line.recv_space(),
@@ -152,7 +154,8 @@ impl<'m> Knock<'m> {
         }
     }
 
-    /// This many bytes were put at the start of `recv_space`, just given.
+    /// Reports that `len` bytes were written to the start of the buffer just returned by
+    /// `recv_space`.
     pub fn received(&mut self, now: Instant, stream: StreamId, len: usize) {
         if !self.has(stream) {
             return;
@@ -163,7 +166,7 @@ impl<'m> Knock<'m> {
         }
     }
 
-    /// The next bytes to send.
+    /// Returns the next bytes to send.
     #[must_use]
     pub fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match (self.has(stream), &self.phase) {
@@ -172,21 +175,21 @@ impl<'m> Knock<'m> {
         }
     }
 
-    /// This many bytes from the start of `send_bytes` were sent.
+    /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if self.has(stream) {
             self.line.on_sent(len);
         }
     }
 
-    /// Ends a greeting that takes too long.
+    /// Ends the connection if the greeting has timed out.
     pub fn step(&mut self, now: Instant) {
         if self.poll_timeout().is_some_and(|deadline| deadline <= now) {
             self.end(End::Late);
         }
     }
 
-    /// When `step` must be called although nothing happens.
+    /// Returns the time at which `step` must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         match self.phase {
@@ -195,8 +198,8 @@ impl<'m> Knock<'m> {
         }
     }
 
-    /// A connection that has ended and must be closed, and why: [`End::Knocked`] if the voter has
-    /// heard it.
+    /// Returns a connection that has ended and must be closed, with the reason. The reason is
+    /// [`End::Knocked`] if the voter answered the probe.
     pub fn poll_close(&mut self) -> Option<(StreamId, End)> {
         let Phase::Over(end) = self.phase else {
             return None;
@@ -214,8 +217,8 @@ impl<'m> Knock<'m> {
 
     fn advance(&mut self, now: Instant) -> Result<(), End> {
         let Phase::Greeting(asking) = &mut self.phase else { return Ok(()) };
-        let heard = asking.advance(now, &self.config.cluster, &mut self.line)?;
-        let Some(Admitted { term, features, .. }) = heard else { return Ok(()) };
+        let admitted = asking.advance(now, &self.config.cluster, &mut self.line)?;
+        let Some(Admitted { term, features, .. }) = admitted else { return Ok(()) };
         let has_written = term != Term::NONE && features & FEATURE_ONE_DEVICE != 0;
         self.leads = has_written.then_some(term);
         Err(End::Knocked)

@@ -1,4 +1,4 @@
-//! A connection: its buffers, its records, its silence, and the session it carries.
+//! A framed connection: buffers, records, keepalives and the idle timeout.
 //!
 //! ```text
 //!              recv_space, on_received                      head, take
@@ -9,19 +9,17 @@
 //!
 //! # Invariants
 //!
-//! * The receive buffer holds at least one record of any size, so a record that has begun can
-//!   always be completed. A message stands in it until the owner takes it; what is behind waits,
-//!   and when the buffer is full the space for more is empty.
-//! * A frame is put into the send buffer whole, and only when it fits. A frame that only
-//!   acknowledges is put there when nothing else has carried the acknowledgement for the delay
-//!   allowed, or nothing at all was sent for the keepalive time.
-//! * A peer is heard when a record of it is whole, so that neither a length that was damaged on its
-//!   way nor bytes that come in drips keep a connection waiting for ever. Silence counts only while
-//!   this end is listening: not while a message waits for its owner.
-//! * A peer that lives and takes nothing is no better than a silent one for those who wait for it:
-//!   it counts as heard when it last got on.
-//!
-//! What this file deliberately doesn't know: who the peer is.
+//! * `recv` holds at least one record of the maximum size, so a partial record can always be
+//!   completed. A message stays in `recv` until the owner takes it. Later input waits behind it,
+//!   and `recv_space` is empty when the buffer is full.
+//! * A frame is appended to `send` entirely or not at all. An acknowledgement-only frame is
+//!   appended when an acknowledgement has waited for `ack_delay`, or nothing was sent for
+//!   `keepalive`.
+//! * `received_at` advances only when a complete record arrives, so neither a corrupt length nor a
+//!   trickle of bytes keeps a connection open forever. The idle timeout does not run while a
+//!   message waits for the owner (`offered`).
+//! * `last_seen` is never later than `progress_at`. For requests that wait on a peer, one that
+//!   sends keepalives but takes no messages is as bad as an unresponsive one.
 
 use super::record::{Channel, OVERHEAD_BYTES};
 use super::session::{Incoming, Session, Ticket, Verdict};
@@ -35,18 +33,19 @@ use zerocopy::IntoBytes;
 /// Sizes of a connection's buffers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LineLimits {
-    /// Bytes received and not taken. At least [`RECORD_BYTES_MAX`], so that every record fits.
+    /// Buffer for bytes received and not yet taken. At least [`RECORD_BYTES_MAX`], so that every
+    /// record fits.
     pub recv_bytes: u32,
-    /// Bytes sent and not yet accepted by the driver. At least [`RECORD_BYTES_MAX`].
+    /// Buffer for bytes not yet accepted by the driver. At least [`RECORD_BYTES_MAX`].
     pub send_bytes: u32,
 }
 
 impl LineLimits {
-    /// The least that works.
+    /// The smallest valid sizes.
     pub const MIN: LineLimits =
         LineLimits { recv_bytes: RECORD_BYTES_MAX as u32, send_bytes: RECORD_BYTES_MAX as u32 };
 
-    /// Whether every record fits.
+    /// Returns true if every record fits in the buffers.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.recv_bytes >= LineLimits::MIN.recv_bytes
@@ -54,7 +53,7 @@ impl LineLimits {
     }
 }
 
-/// A connection.
+/// A framed connection.
 pub(super) struct Line<'m> {
     recv: &'m mut [u8],
     recv_start: usize,
@@ -65,17 +64,17 @@ pub(super) struct Line<'m> {
     incoming: Channel,
     outgoing: Channel,
     body_max: usize,
-    /// Bytes of the body of the record at the start of the receive buffer, once it is opened.
+    /// Body length of the record at the start of the receive buffer, once it has been validated.
     opened: Option<usize>,
     /// The opened record is a message that the owner may take.
     offered: bool,
     ack_sent: u64,
-    /// Since when an acknowledgement waits for a frame.
-    ack_waits: Option<Instant>,
-    heard: Instant,
-    /// When the peer last acknowledged something, or had nothing to.
-    got_on: Instant,
-    spoke: Instant,
+    /// The time since which an acknowledgement has been waiting for a frame.
+    ack_pending_since: Option<Instant>,
+    received_at: Instant,
+    /// The last time the peer acknowledged a new message or had none left to acknowledge.
+    progress_at: Instant,
+    sent_at: Instant,
 }
 
 impl<'m> Line<'m> {
@@ -93,14 +92,14 @@ impl<'m> Line<'m> {
             opened: None,
             offered: false,
             ack_sent: 0,
-            ack_waits: None,
-            heard: Instant(0),
-            got_on: Instant(0),
-            spoke: Instant(0),
+            ack_pending_since: None,
+            received_at: Instant(0),
+            progress_at: Instant(0),
+            sent_at: Instant(0),
         }
     }
 
-    /// Begins with a new connection.
+    /// Resets the state for a new connection.
     pub(super) fn reset(&mut self, now: Instant) {
         (self.recv_start, self.recv_end) = (0, 0);
         (self.send_start, self.send_end) = (0, 0);
@@ -109,19 +108,20 @@ impl<'m> Line<'m> {
         self.opened = None;
         self.offered = false;
         self.ack_sent = 0;
-        self.ack_waits = None;
-        (self.heard, self.got_on, self.spoke) = (now, now, now);
+        self.ack_pending_since = None;
+        (self.received_at, self.progress_at, self.sent_at) = (now, now, now);
     }
 
-    /// The greeting is over: frames follow, under these seeds.
+    /// Switches from greeting records to frames, with these checksum seeds.
     pub(super) fn rekey(&mut self, now: Instant, incoming: u32, outgoing: u32) {
         self.incoming.rekey(incoming);
         self.outgoing.rekey(outgoing);
         self.body_max = BODY_BYTES_MAX;
-        (self.heard, self.got_on, self.spoke) = (now, now, now);
+        (self.received_at, self.progress_at, self.sent_at) = (now, now, now);
     }
 
-    /// Where the next bytes go. Empty as long as nothing more can be taken.
+    /// Returns the buffer for the next received bytes. It is empty while no more input can be
+    /// accepted.
     pub(super) fn recv_space(&mut self) -> &mut [u8] {
         if self.recv.len() - self.recv_end < self.recv_start {
             self.recv.copy_within(self.recv_start..self.recv_end, 0);
@@ -131,43 +131,47 @@ impl<'m> Line<'m> {
         &mut self.recv[self.recv_end..]
     }
 
-    /// Bytes have been put at the start of `recv_space`.
+    /// Reports that `len` bytes were written to the start of `recv_space`.
     pub(super) fn on_received(&mut self, len: usize) {
-        assert!(len <= self.recv.len() - self.recv_end, "no more than there was space for");
+        assert!(
+            len <= self.recv.len() - self.recv_end,
+            "received more bytes than the buffer holds"
+        );
         self.recv_end += len;
     }
 
-    /// The next bytes to send.
+    /// Returns the next bytes to send.
     pub(super) fn send_bytes(&self) -> &[u8] {
         &self.send[self.send_start..self.send_end]
     }
 
-    /// Bytes from the start of `send_bytes` are on their way.
+    /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub(super) fn on_sent(&mut self, len: usize) {
-        assert!(len <= self.send_end - self.send_start, "no more than there was");
+        assert!(len <= self.send_end - self.send_start, "sent more bytes than were buffered");
         self.send_start += len;
     }
 
-    /// Throws away whatever was received.
+    /// Discards all buffered input.
     pub(super) fn discard(&mut self) {
         (self.recv_start, self.recv_end) = (0, 0);
         self.opened = None;
         self.offered = false;
     }
 
-    /// The body of the next record, once it is there. The same until `consume`.
+    /// Returns the body of the next record once it is complete, and the same body until `consume`
+    /// is called.
     pub(super) fn body(&mut self, now: Instant) -> Result<Option<&[u8]>, End> {
         if self.opened.is_none() {
             let bytes = &mut self.recv[self.recv_start..self.recv_end];
             self.opened = self.incoming.open(bytes, self.body_max)?;
             if self.opened.is_some() {
-                self.heard = now;
+                self.received_at = now;
             }
         }
         Ok(self.opened_body())
     }
 
-    /// Goes on behind the record that `body` gave.
+    /// Advances past the record returned by `body`.
     pub(super) fn consume(&mut self) {
         let body_bytes = self.opened.take().expect("a record was opened");
         self.offered = false;
@@ -177,7 +181,8 @@ impl<'m> Line<'m> {
         }
     }
 
-    /// Appends a record of these two parts to what is sent, if it fits.
+    /// Appends a record with the body `head` + `tail` to the send buffer. Returns false if it does
+    /// not fit.
     pub(super) fn push(&mut self, now: Instant, head: &[u8], tail: &[u8]) -> bool {
         let bytes = OVERHEAD_BYTES + head.len() + tail.len();
         if self.send.len() - self.send_end < bytes {
@@ -193,11 +198,12 @@ impl<'m> Line<'m> {
         body[head.len()..].copy_from_slice(tail);
         self.outgoing.seal(record);
         self.send_end += bytes;
-        self.spoke = now;
+        self.sent_at = now;
         true
     }
 
-    /// Reads frames until one holds a message for the owner. Work: what is in the buffer.
+    /// Processes frames until one holds a message for the owner. The work is bounded by the buffer
+    /// size.
     pub(super) fn advance<S: Speaker>(
         &mut self,
         now: Instant,
@@ -208,7 +214,7 @@ impl<'m> Line<'m> {
                 return Ok(());
             };
             let frame = Frame::parse(body)?;
-            let gets_on = session.on_ack(frame.ack)?;
+            let made_progress = session.on_ack(frame.ack)?;
             match frame.message {
                 None => self.consume(),
                 Some(message) => match session.examine(&message)? {
@@ -216,14 +222,14 @@ impl<'m> Line<'m> {
                     Verdict::Offer => self.offered = true,
                 },
             }
-            if gets_on {
-                self.got_on = now;
+            if made_progress {
+                self.progress_at = now;
             }
         }
         Ok(())
     }
 
-    /// The message offered.
+    /// Returns the offered message.
     pub(super) fn message(&self) -> Option<Message<'_>> {
         match self.offered {
             true => Frame::parse(self.opened_body()?).ok()?.message,
@@ -231,12 +237,12 @@ impl<'m> Line<'m> {
         }
     }
 
-    /// The meaning of the message offered.
+    /// Returns the offered message with its payload parsed.
     pub(super) fn head<S: Speaker>(&self) -> Option<Incoming<'_, S::Peer>> {
         Session::<S>::parse(&self.message()?).ok()
     }
 
-    /// Takes the message offered.
+    /// Takes the offered message.
     pub(super) fn take<S: Speaker>(
         &mut self,
         now: Instant,
@@ -244,11 +250,12 @@ impl<'m> Line<'m> {
     ) -> Option<Ticket> {
         let ticket = session.take(&self.message()?);
         self.consume();
-        (self.heard, self.got_on) = (now, now);
+        (self.received_at, self.progress_at) = (now, now);
         Some(ticket)
     }
 
-    /// Puts what the session has to send into the buffer, as far as it fits. Work: the buffer.
+    /// Copies the session's unsent messages into the send buffer while they fit. The work is
+    /// bounded by the buffer size.
     pub(super) fn fill<S: Speaker>(
         &mut self,
         now: Instant,
@@ -265,65 +272,66 @@ impl<'m> Line<'m> {
         }
         let ack = session.ack();
         if ack == self.ack_sent {
-            self.ack_waits = None;
-        } else if self.ack_waits.is_none() {
-            self.ack_waits = Some(now);
+            self.ack_pending_since = None;
+        } else if self.ack_pending_since.is_none() {
+            self.ack_pending_since = Some(now);
         }
         if self.idle_frame_due(timing).is_some_and(|due| due <= now) {
             self.push_ack(now, ack);
         }
     }
 
-    /// Puts a frame into the buffer that only acknowledges.
+    /// Appends an acknowledgement-only frame to the send buffer.
     pub(super) fn push_ack(&mut self, now: Instant, ack: u64) {
         let frame = Frame { ack, message: None };
         if self.push(now, frame.header().as_bytes(), &[]) {
             self.ack_sent = ack;
-            self.ack_waits = None;
+            self.ack_pending_since = None;
         }
     }
 
-    /// The acknowledgement that was put into the buffer last.
+    /// Returns the last acknowledgement appended to the send buffer.
     pub(super) fn ack_sent(&self) -> u64 {
         self.ack_sent
     }
 
-    /// When the last record became whole, or the last message was taken, if the peer gets on; else
-    /// when it last did.
-    pub(super) fn heard(&self) -> Instant {
-        self.heard.min(self.got_on)
+    /// Returns the time at which the last record was completed or the last message was taken. If
+    /// the peer has stopped acknowledging messages, returns the time of its last progress instead.
+    pub(super) fn last_seen(&self) -> Instant {
+        self.received_at.min(self.progress_at)
     }
 
-    /// When the peer will be in doubt, unless it is heard before.
+    /// Returns the time at which the peer becomes suspect unless input arrives first.
     pub(super) fn doubt_at(&self, timing: &Timing) -> Instant {
-        self.heard.plus(timing.doubt())
+        self.received_at.plus(timing.doubt())
     }
 
-    /// Whether the peer has been silent for too long.
-    pub(super) fn check_silence(&mut self, now: Instant, timing: &Timing) -> Result<(), End> {
+    /// Fails if the idle timeout has expired.
+    pub(super) fn check_idle_timeout(&mut self, now: Instant, timing: &Timing) -> Result<(), End> {
         if self.offered {
-            (self.heard, self.got_on) = (now, now);
+            (self.received_at, self.progress_at) = (now, now);
         }
-        match self.heard.plus(timing.silence) <= now {
+        match self.received_at.plus(timing.silence) <= now {
             true => Err(End::Silent),
             false => Ok(()),
         }
     }
 
-    /// When the line must be looked at although nothing happens.
+    /// Returns the time at which the connection must be stepped even if no event occurs.
     pub(super) fn deadline(&self, timing: &Timing) -> Instant {
-        let silent = self.heard.plus(timing.silence);
+        let silent = self.received_at.plus(timing.silence);
         self.idle_frame_due(timing).map_or(silent, |due| due.min(silent))
     }
 
-    /// When a frame that only acknowledges must go out; never while it doesn't fit.
+    /// Returns the time at which an acknowledgement-only frame is due, or `None` while it would not
+    /// fit.
     fn idle_frame_due(&self, timing: &Timing) -> Option<Instant> {
         let unused = self.send.len() - (self.send_end - self.send_start);
         if unused < OVERHEAD_BYTES + size_of::<FrameHeader>() {
             return None;
         }
-        let keepalive = self.spoke.plus(timing.keepalive);
-        let ack = self.ack_waits.map(|since| since.plus(timing.ack_delay));
+        let keepalive = self.sent_at.plus(timing.keepalive);
+        let ack = self.ack_pending_since.map(|since| since.plus(timing.ack_delay));
         Some(ack.map_or(keepalive, |ack| ack.min(keepalive)))
     }
 

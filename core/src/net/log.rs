@@ -1,20 +1,17 @@
-//! Messages that are kept because they may have to be sent again, in the order of their numbers.
+//! The retransmit queue: sent messages that may have to be resent, in sequence order.
 //!
 //! # Invariants
 //!
-//! * Entries are in ascending order of their numbers, and their payloads stand one behind the other
-//!   in that order, without gaps.
-//! * Every number above the one that the peer has taken has its entry; so what is sent, or sent
-//!   again, has no gaps either.
-//! * There is always room for a message that its window lets in: the space is the sum over all
-//!   windows.
-//!
-//! What this file deliberately doesn't know: when a message may be forgotten.
+//! * `entries[..len]` is sorted by `seq`, and the payloads are contiguous in `space` in the same
+//!   order.
+//! * Every sequence number above the last one that the peer has taken has an entry, so
+//!   transmissions and retransmissions have no gaps.
+//! * A message that its window admits always fits, because the capacity is the sum of all windows.
 
 use crate::format::wire::message::{Emitter, Payload};
 use crate::format::wire::{Kind, Message, Part};
 
-/// A message that is kept.
+/// A queued message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kept {
     pub(super) seq: u64,
@@ -30,12 +27,12 @@ impl Kept {
         Kept { seq: 0, request: 0, kind: Kind::ALL[0], part: Part::Request, offset: 0, bytes: 0 };
 }
 
-/// The kept messages of one direction of a session.
+/// The retransmit queue for one direction of a session.
 pub(super) struct Log<'m> {
     space: &'m mut [u8],
     entries: &'m mut [Kept],
     len: usize,
-    /// Number of the last message appended.
+    /// Sequence number of the last message appended.
     last: u64,
 }
 
@@ -44,13 +41,13 @@ impl<'m> Log<'m> {
         Log { space, entries, len: 0, last: 0 }
     }
 
-    /// Forgets everything; the next message is number 1.
+    /// Discards all messages. The next message gets sequence number 1.
     pub(super) fn clear(&mut self) {
         self.len = 0;
         self.last = 0;
     }
 
-    /// Appends a message and gives it the next number.
+    /// Appends a message with the next sequence number.
     pub(super) fn append<'p, P: Payload<'p>>(
         &mut self,
         request: u64,
@@ -73,7 +70,7 @@ impl<'m> Log<'m> {
         self.len += 1;
     }
 
-    /// Keeps only those entries for which `keep` holds.
+    /// Keeps only the entries for which `keep` returns true.
     pub(super) fn retain(&mut self, keep: impl Fn(&Kept) -> bool) {
         let (mut len, mut used) = (0, 0);
         for index in 0..self.len {
@@ -93,7 +90,7 @@ impl<'m> Log<'m> {
         self.len = len;
     }
 
-    /// Numbers all entries anew, from 1.
+    /// Renumbers all entries, starting at 1.
     pub(super) fn renumber(&mut self) {
         self.last = 0;
         for entry in &mut self.entries[..self.len] {
@@ -111,17 +108,17 @@ impl<'m> Log<'m> {
         }
     }
 
-    /// All entries, in order.
+    /// Returns all entries in order.
     pub(super) fn entries(&self) -> &[Kept] {
         &self.entries[..self.len]
     }
 
-    /// Number of the last message ever appended.
+    /// Returns the sequence number of the last message appended, even if it has been removed.
     pub(super) fn last(&self) -> u64 {
         self.last
     }
 
-    /// The first message after number `seq`.
+    /// Returns the first message with a sequence number above `seq`.
     pub(super) fn after(&self, seq: u64) -> Option<Message<'_>> {
         let index = self.entries().partition_point(|entry| entry.seq <= seq);
         let entry = self.entries().get(index)?;

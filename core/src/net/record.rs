@@ -1,40 +1,39 @@
-//! The record layer: what stands between a session's frames and a connection's bytes.
+//! The record layer, between a session's frames and a connection's byte stream.
 //!
-//! A record carries one body, and arrives whole and as it was sent, or not at all. Here that is
-//! done by a length and a checksum, which is seeded, once the greeting is over, with a secret of
-//! the connection and the direction, and covers the number of the record: bytes of another
-//! connection, mirrored bytes, and records that were left out, repeated or swapped fail it. It
-//! keeps accidents out, not attackers: for that a cipher (Noise) takes the place of this file. It
-//! would open and seal in place as this does, with another [`OVERHEAD_BYTES`], and be keyed where
-//! this is seeded.
+//! A record carries one body, which is delivered intact or not at all. Each record has a length and
+//! a checksum. The checksum covers the record's number and, after the greeting, is seeded with a
+//! secret specific to the connection and direction. It therefore detects bytes from another
+//! connection, reflected bytes, and dropped, duplicated or reordered records.
+//!
+//! This protects against accidents, not against attackers. That would take a cipher (such as Noise)
+//! in place of this file. The cipher would also open and seal records in place, with a different
+//! [`OVERHEAD_BYTES`], and would be keyed where this layer is seeded.
 //!
 //! # Invariants
 //!
-//! * A length is believed only within the bound that the caller gives, so nobody is made to wait
-//!   for, or to keep, more than that.
-//! * After an error nothing more can be opened: the caller ends the connection.
-//!
-//! What this file deliberately doesn't know: what a body means.
+//! * A length above the caller's `body_max` is rejected, so a peer cannot make this end wait for or
+//!   buffer more than that.
+//! * No record can be opened after an error. The caller closes the connection.
 
 use crate::crc32c::update;
 use crate::format::wire::{RECORD_MAGIC, RecordHeader};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What a record is longer than its body.
+/// Size of a record minus the size of its body.
 pub(super) const OVERHEAD_BYTES: usize = size_of::<RecordHeader>();
 
-/// Why bytes are not a record.
+/// The reason why a record is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadRecord {
-    /// It doesn't begin like one.
+    /// The magic number is wrong.
     Magic,
-    /// The body would be empty, or larger than anything that may come now.
+    /// The body length is zero, or above the current limit.
     Length,
     /// The checksum doesn't match.
     Checksum,
 }
 
-/// One direction of a connection: its seed, and how many records have passed.
+/// One direction of a connection: its checksum seed and record count.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Channel {
     seed: u32,
@@ -42,16 +41,16 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// The direction of a connection that has just begun.
+    /// The initial state on a new connection.
     pub(super) const NEW: Channel = Channel { seed: 0, count: 0 };
 
-    /// Seeds all further records.
+    /// Sets the checksum seed for all further records.
     pub(super) fn rekey(&mut self, seed: u32) {
         self.seed = seed;
     }
 
-    /// Opens the record at the start of `bytes`, and gives the length of its body, which stands
-    /// [`OVERHEAD_BYTES`] behind the start. None as long as it is not whole.
+    /// Validates the record at the start of `bytes` and returns the length of its body, which
+    /// starts at offset [`OVERHEAD_BYTES`]. Returns `None` while the record is incomplete.
     pub(super) fn open(
         &mut self,
         bytes: &mut [u8],
@@ -79,10 +78,10 @@ impl Channel {
         Ok(Some(body_bytes))
     }
 
-    /// Closes a record over the body that stands [`OVERHEAD_BYTES`] behind its start.
+    /// Fills in the header of a record whose body starts at offset [`OVERHEAD_BYTES`].
     pub(super) fn seal(&mut self, record: &mut [u8]) {
-        let (header, body) = RecordHeader::mut_from_prefix(record)
-            .expect("a record is made with room for its header");
+        let (header, body) =
+            RecordHeader::mut_from_prefix(record).expect("a record has space for its header");
         header.magic = RECORD_MAGIC.into();
         header.body_bytes = (body.len() as u32).into();
         header.crc = self.crc(header, body).into();

@@ -1,34 +1,34 @@
-//! A server's connections and sessions, for one term.
+//! A server's connections and sessions for one term.
 //!
 //! ```text
 //!   connection:
 //!     (accept) Hello --> Proof --> Admission --admit--> Open        served, one per session
 //!                |         |           |                  |
-//!                v         v           | refuse,          |         silent, closed, breach,
-//!              Refusing <--+-----------+ answer_knock     |         replaced, session over
-//!                |         |                              |
+//!                v         v           | refused, or      |         timeout, closed, protocol
+//!              Refusing <--+-----------+ probe answered   |         violation, replaced,
+//!                |         |                              |         session ended
 //!                v         v                              v
 //!               Over <-----+------------------------------+--poll_close--> (free)
 //!
-//!   session:  (admit) present <--> absent     over: farewell answered, dismissed, end of the term
+//!   session:  (admit) connected <--> disconnected     ends: farewell, dismiss, end of the term
 //! ```
 //!
 //! # Invariants
 //!
-//! * A connection is in the way of no served one before it is Open: beside as many as can be served
-//!   at once there is room for `half_open_max` in the greeting. Whoever comes may use all that is
-//!   not in use, as when all mounts come to a new leader at once; where nothing is left, it
-//!   displaces the oldest of those that have not proved the key.
-//! * Only an owner's `admit` makes a session, and only for who has proved the key. Before, a
-//!   connection has its slot and nothing else; whatever it does ends with it.
-//! * Of two connections of one client, the one that the client made later lives, whichever greets
-//!   first.
-//! * A first greeting that is repeated, because its welcome was lost, finds the session that was
-//!   made for it, as long as nothing came over it.
-//! * Sessions and connections of one term are gone when the next begins.
+//! * A connection that is not yet `Open` never displaces one that is. There are `half_open_max`
+//!   slots for greetings in addition to one slot per session. A new connection may use any free
+//!   slot, for example when all mounts connect to a new leader at once. If none is free, it
+//!   displaces the oldest unauthenticated connection.
+//! * Only the owner's `admit` creates a session, and only for an authenticated peer. Until then a
+//!   connection holds only its slot, and has no effect that outlasts it.
+//! * Of two connections of one client, the one with the higher `attempt` wins, whichever completes
+//!   its greeting first.
+//! * A first greeting that is repeated because its welcome was lost finds the session created for
+//!   it, provided that no message was taken in that session.
+//! * `begin` ends all sessions and connections of the previous term.
 //!
-//! What this file deliberately doesn't know: which ids and nonces are on record, and what a client
-//! that is not heard deserves.
+//! The owner keeps the records of client ids and nonces, and decides when to evict an unresponsive
+//! client.
 
 mod admission;
 mod connection;
@@ -54,30 +54,31 @@ use member::{Member, Occupant};
 use outrider_hal::{Instant, StreamId};
 use zerocopy::IntoBytes;
 
-/// What a server's table is for.
+/// The configuration of a server's session table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerSessionsConfig {
-    /// What both ends must agree on.
+    /// The parameters on which both ends must agree.
     pub cluster: Cluster,
-    /// How long things wait.
+    /// Timeouts and intervals.
     pub timing: Timing,
 }
 
-/// All connections in the greeting wait for the owner: the new one must be closed.
+/// No connection slot is available, because all connections in the greeting are waiting for the
+/// owner. The new connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooMany;
 
-/// Something that has happened at a server.
+/// An event of a server's session table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerSessionsEvent {
-    /// Somebody has proved the key, and waits for `admit`, `admit_guest`, `answer_knock` or
+    /// A peer has authenticated and is waiting for `admit`, `admit_guest`, `answer_knock` or
     /// `refuse`.
     Greeted(StreamId, Greeting),
-    /// A client's session has a connection.
+    /// A client's session is now connected.
     Up(SessionId),
     /// A client's session has lost its connection.
     Down(SessionId, End),
-    /// A message stands at the head of this session. Said once for each.
+    /// A message is ready at the head of this session. Reported once per message.
     Message(SessionId),
 }
 
@@ -88,14 +89,14 @@ pub struct ServerSessions<'m> {
     term: Term,
     slots: &'m mut [Slot<'m>],
     members: &'m mut [Member<'m>],
-    /// The members that are clients.
+    /// Maps a client id to its index in `members`.
     clients: Roster<'m>,
-    /// Where the search for messages goes on, so that everybody's turn comes.
-    turn: usize,
+    /// Round-robin cursor into `members` for the search for messages.
+    cursor: usize,
 }
 
 impl<'m> ServerSessions<'m> {
-    /// Carves a table; `begin` opens it.
+    /// Carves a session table. Call `begin` to open it.
     ///
     /// # Panics
     ///
@@ -122,11 +123,11 @@ impl<'m> ServerSessions<'m> {
         })?;
         let members = arena.slice(limits.members(), |_| Member::vacant(sessions.next()))?;
         let clients = Roster::carve(arena, limits.clients_max.into())?;
-        Ok(ServerSessions { limits, config, term: Term::NONE, slots, members, clients, turn: 0 })
+        Ok(ServerSessions { limits, config, term: Term::NONE, slots, members, clients, cursor: 0 })
     }
 
-    /// Begins a term. Everything of the one before is gone: sessions at once, connections as
-    /// `poll_close` gives them.
+    /// Begins a term. All sessions of the previous term end immediately, and its connections are
+    /// returned by `poll_close`.
     pub fn begin(&mut self, term: Term) {
         self.term = term;
         for slot in self.slots.iter_mut() {
@@ -138,14 +139,15 @@ impl<'m> ServerSessions<'m> {
         self.clients.clear();
     }
 
-    /// Takes on a new connection. Gives one to close instead, if another had to make room.
+    /// Accepts a new connection. Returns the connection that it displaced, if any, which the caller
+    /// must close.
     pub fn accept(
         &mut self,
         now: Instant,
         stream: StreamId,
         random: [u8; RANDOM_BYTES],
     ) -> Result<Option<StreamId>, TooMany> {
-        let (index, displaced) = self.room_for_accept().ok_or(TooMany)?;
+        let (index, displaced) = self.slot_for_accept().ok_or(TooMany)?;
         let slot = &mut self.slots[index];
         let displaced = displaced.then_some(slot.stream);
         slot.stream = stream;
@@ -155,8 +157,8 @@ impl<'m> ServerSessions<'m> {
         Ok(displaced)
     }
 
-    /// A slot for a new connection, and whether another one stands in it.
-    fn room_for_accept(&self) -> Option<(usize, bool)> {
+    /// Returns a slot for a new connection, and whether another connection occupies it.
+    fn slot_for_accept(&self) -> Option<(usize, bool)> {
         let find = |free: fn(&Phase) -> bool| self.slots.iter().position(|slot| free(&slot.phase));
         if let Some(index) = find(|phase| matches!(phase, Phase::Free)) {
             return Some((index, false));
@@ -169,14 +171,15 @@ impl<'m> ServerSessions<'m> {
         unproven.min_by_key(|(_, slot)| slot.deadline).map(|(index, _)| (index, true))
     }
 
-    /// The connection has ended by itself.
+    /// Reports that the peer or the network closed the connection.
     pub fn closed(&mut self, stream: StreamId) {
         if let Some(index) = self.slot(stream) {
             self.end(index, End::Closed);
         }
     }
 
-    /// Where the next bytes received go. Empty while nothing more can be taken.
+    /// Returns the buffer for the next received bytes. It is empty while no more input can be
+    /// accepted.
     pub fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         let Some(index) = self.slot(stream) else {
             return &mut [];
@@ -192,7 +195,8 @@ impl<'m> ServerSessions<'m> {
         }
     }
 
-    /// This many bytes were put at the start of `recv_space`, just given.
+    /// Reports that `len` bytes were written to the start of the buffer just returned by
+    /// `recv_space`.
     pub fn received(&mut self, now: Instant, stream: StreamId, len: usize) {
         let Some(index) = self.slot(stream) else {
             return;
@@ -201,7 +205,7 @@ impl<'m> ServerSessions<'m> {
         self.advance_or_end(now, index);
     }
 
-    /// The next bytes to send.
+    /// Returns the next bytes to send.
     #[must_use]
     pub fn send_bytes(&self, stream: StreamId) -> &[u8] {
         let Some(index) = self.slot(stream) else {
@@ -218,18 +222,18 @@ impl<'m> ServerSessions<'m> {
         }
     }
 
-    /// This many bytes from the start of `send_bytes` were sent.
+    /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if let Some(index) = self.slot(stream) {
             self.slots[index].line.on_sent(len);
         }
     }
 
-    /// Does what is due, and puts what there is to send into the buffers. To be called after any
-    /// other call that may have given it something to do. Work: every connection's buffers, once.
+    /// Handles timeouts and fills the send buffers. Call this after any other call that may have
+    /// produced work. The work is one pass over every connection's buffers.
     pub fn step(&mut self, now: Instant) {
         for index in 0..self.slots.len() {
-            // Nearly all are, most of the time.
+            // Fast path: most slots are usually free.
             if matches!(self.slots[index].phase, Phase::Free) {
                 continue;
             }
@@ -239,7 +243,7 @@ impl<'m> ServerSessions<'m> {
             }
         }
         for index in 0..self.members.len() {
-            self.part(index);
+            self.finish_farewell(index);
         }
     }
 
@@ -250,7 +254,7 @@ impl<'m> ServerSessions<'m> {
             Phase::Refusing(end) if *deadline <= now => Err(end),
             Phase::Open { member } => {
                 let session = &mut self.members[usize::from(member)].session;
-                line.check_silence(now, &self.config.timing)?;
+                line.check_idle_timeout(now, &self.config.timing)?;
                 line.fill(now, &self.config.timing, session);
                 Ok(())
             }
@@ -263,7 +267,7 @@ impl<'m> ServerSessions<'m> {
         }
     }
 
-    /// When `step` must be called although nothing happens.
+    /// Returns the time at which `step` must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = self.slots.iter().filter_map(|slot| match slot.phase {
@@ -274,19 +278,19 @@ impl<'m> ServerSessions<'m> {
         deadlines.min()
     }
 
-    /// What has happened.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<ServerSessionsEvent> {
         for slot in self.slots.iter_mut() {
-            if let Phase::Admission { answerer, told: told @ false } = &mut slot.phase {
-                *told = true;
+            if let Phase::Admission { answerer, reported: reported @ false } = &mut slot.phase {
+                *reported = true;
                 return Some(ServerSessionsEvent::Greeted(slot.stream, *answerer.greeting()));
             }
         }
         for (index, member) in self.members.iter_mut().enumerate() {
             let up = member.slot.is_some();
             let client = matches!(member.occupant, Occupant::Client(_));
-            if client && up != member.up_told {
-                member.up_told = up;
+            if client && up != member.up_reported {
+                member.up_reported = up;
                 let id = member.id(index);
                 return Some(match up {
                     true => ServerSessionsEvent::Up(id),
@@ -300,19 +304,19 @@ impl<'m> ServerSessions<'m> {
     fn poll_message(&mut self) -> Option<ServerSessionsEvent> {
         let count = self.members.len();
         for step in 0..count {
-            let index = (self.turn + step) % count;
+            let index = (self.cursor + step) % count;
             let member = &mut self.members[index];
             let line = member.slot.map(|slot| &self.slots[usize::from(slot)].line);
-            if !member.message_told && line.is_some_and(|line| line.message().is_some()) {
-                member.message_told = true;
-                self.turn = (index + 1) % count;
+            if !member.message_reported && line.is_some_and(|line| line.message().is_some()) {
+                member.message_reported = true;
+                self.cursor = (index + 1) % count;
                 return Some(ServerSessionsEvent::Message(member.id(index)));
             }
         }
         None
     }
 
-    /// A connection that has ended and must be closed, and why.
+    /// Returns a connection that has ended and must be closed, with the reason.
     pub fn poll_close(&mut self) -> Option<(StreamId, End)> {
         self.slots.iter_mut().find_map(|slot| match slot.phase {
             Phase::Over(end) => {
@@ -328,21 +332,21 @@ impl<'m> ServerSessions<'m> {
         })
     }
 
-    /// Ends a session: its client left or was evicted.
+    /// Ends a session whose client left or was evicted.
     pub fn dismiss(&mut self, id: SessionId) {
         if let Some(index) = self.member(id) {
             self.vacate(index, End::Dropped);
         }
     }
 
-    /// The session of a client, whether it has a connection or not.
+    /// Returns a client's session, connected or not.
     #[must_use]
     pub fn find(&self, client: ClientId) -> Option<SessionId> {
         let index = self.find_member(client)?;
         Some(self.members[index].id(index))
     }
 
-    /// The connection of this name, unless it is over.
+    /// Returns the slot of `stream`, unless the connection has ended.
     fn slot(&self, stream: StreamId) -> Option<usize> {
         self.slots.iter().position(|slot| {
             slot.stream == stream && !matches!(slot.phase, Phase::Free | Phase::Over(_))
@@ -351,7 +355,7 @@ impl<'m> ServerSessions<'m> {
 
     fn member(&self, id: SessionId) -> Option<usize> {
         let member = self.members.get(usize::from(id.index))?;
-        let present = member.occupant != Occupant::Nobody && member.generation == id.generation;
+        let present = member.occupant != Occupant::Vacant && member.generation == id.generation;
         present.then_some(id.index.into())
     }
 
@@ -360,10 +364,10 @@ impl<'m> ServerSessions<'m> {
     }
 
     fn vacant_member(&self) -> Option<usize> {
-        self.members.iter().position(|member| member.occupant == Occupant::Nobody)
+        self.members.iter().position(|member| member.occupant == Occupant::Vacant)
     }
 
-    /// Reads what a connection has received.
+    /// Processes a connection's buffered input, and ends the connection on an error.
     fn advance_or_end(&mut self, now: Instant, index: usize) {
         if let Err(end) = self.advance(now, index) {
             self.end(index, end);
@@ -406,7 +410,7 @@ impl<'m> ServerSessions<'m> {
                     let proven = answerer.on_proof(cluster, body)?;
                     slot.line.consume();
                     if proven {
-                        slot.phase = Phase::Admission { answerer, told: false };
+                        slot.phase = Phase::Admission { answerer, reported: false };
                     } else {
                         let error = ErrorCode::BadMac;
                         let welcome = Welcome::new(Term::NONE, Err(error));
@@ -422,14 +426,14 @@ impl<'m> ServerSessions<'m> {
         }
     }
 
-    /// Ends a connection. Its session lives on, unless it was a guest's.
+    /// Ends a connection. Its session persists, unless it is an admin connection.
     fn end(&mut self, index: usize, end: End) {
         if let Phase::Open { member } = self.slots[index].phase {
             let member = &mut self.members[usize::from(member)];
             member.slot = None;
             member.end = end;
-            member.heard = self.slots[index].line.heard();
-            member.message_told = false;
+            member.last_seen = self.slots[index].line.last_seen();
+            member.message_reported = false;
             if member.occupant == Occupant::Guest {
                 member.vacate();
             }
@@ -437,7 +441,7 @@ impl<'m> ServerSessions<'m> {
         self.slots[index].end(end);
     }
 
-    /// Ends a session, and its connection.
+    /// Ends a session and its connection.
     fn vacate(&mut self, index: usize, end: End) {
         if let Some(slot) = self.members[index].slot {
             self.end(slot.into(), end);
@@ -448,11 +452,11 @@ impl<'m> ServerSessions<'m> {
         self.members[index].vacate();
     }
 
-    /// Ends a session whose farewell was answered: when the client has acknowledged that, or when
-    /// the connection ends; then a repeated farewell is answered anew.
-    fn part(&mut self, index: usize) {
+    /// Ends a session whose farewell was answered, once the client has acknowledged the answer or
+    /// the connection has ended. A repeated farewell is then answered again.
+    fn finish_farewell(&mut self, index: usize) {
         let member = &self.members[index];
-        if member.parted && (member.slot.is_none() || member.session.kept() == 0) {
+        if member.farewell_done && (member.slot.is_none() || member.session.kept() == 0) {
             self.vacate(index, End::Farewell);
         }
     }

@@ -1,26 +1,26 @@
-//! One end of a session: it numbers and keeps what it sends, and checks what it receives.
+//! One end of a session: sequence numbers, retransmission, and validation of received messages.
 //!
 //! ```text
-//! a request to the peer:   request -> kept -> (sent, sent again) -> its answer is taken -> dropped
-//! its answer:              offered -> taken -> recorded -> acknowledged, in order a request of the
-//! peer:   offered -> taken -> recorded -> acknowledged, in order -> answered (which records it, if
-//! need be) its answer:              answer -> kept -> (sent, sent again) -> acknowledged ->
-//! dropped
+//! own request:      request -> queued -> (sent, resent) -> its answer is taken -> dropped
+//!   its answer:     offered -> taken -> recorded -> acknowledged, in order
+//! peer's request:   offered -> taken -> recorded -> acknowledged, in order
+//!                   -> answered (which also records it, if necessary)
+//!   its answer:     answer -> queued -> (sent, resent) -> acknowledged -> dropped
 //! ```
 //!
 //! # Invariants
 //!
-//! * `received` counts what was taken. A message is taken only as number `received + 1`; older ones
-//!   are doubles, and newer ones are a breach.
-//! * `acked <= sent <= sent_most <= log.last`: what the peer acknowledged; what was put on this
-//!   connection or is known to be taken; what was put on any; what exists.
-//! * Everything up to [`ack`](Session::ack) is recorded. What is recorded out of order waits.
-//! * At most `asks_max` requests of the shared sort, and one of each other kind, are in the window:
-//!   from [`request`](Session::request) until the acknowledgement covers the answer.
-//! * An epoch is the time in which numbers count up without a break. Tickets of an earlier one
-//!   change nothing.
-//!
-//! What this file deliberately doesn't know: connections, and time.
+//! * `received` is the sequence number of the last message taken. Only message `received + 1` can
+//!   be taken. A lower number is a duplicate, and a higher one is a protocol violation.
+//! * `acked <= sent <= sent_max <= log.last`. These are the last message acknowledged by the peer,
+//!   the last sent on this connection or known to be taken, the last sent on any connection, and
+//!   the last queued.
+//! * All messages up to [`ack`](Session::ack) are recorded. A message recorded out of order is not
+//!   acknowledged until the earlier ones are recorded.
+//! * The window holds at most `asks_max` requests of the shared kinds and one of each other kind. A
+//!   request is in the window from [`request`](Session::request) until its answer is acknowledged.
+//! * `epoch` increases whenever the sequence numbers restart. Tickets of an earlier epoch have no
+//!   effect.
 
 use super::log::{Kept, Log};
 use super::{Breach, End};
@@ -30,41 +30,41 @@ use crate::format::wire::{Frame, Kind, Malformed, Message, Part, Party, Window};
 use crate::mutant::{Mutant, is_active};
 use core::marker::PhantomData;
 
-/// How many requests of the shared sort a session has room for. Both ends' numbers must fit: the
-/// greeting fails if one asks more than the other answers.
+/// The sizes of a session's shared windows. The greeting fails if one end's `asks_max` exceeds the
+/// other's `answers_max`.
 ///
-/// A full window makes its owner wait for an answer, so none of the shared sort may wait for
-/// something behind it: messages about locks are answered as soon as they are taken, whatever comes
-/// of them, and the others when the server has looked. So a window bounds how much is on its way at
-/// once, and nothing else; what does not fit waits at its owner, in an order that it chooses.
+/// A full window makes its owner wait for an answer, so no request in the shared window may wait
+/// for a later one. Lock messages are answered as soon as they are taken, whatever their outcome,
+/// and the others as soon as the server has looked up the result. A window therefore limits only
+/// the number of requests in flight. Further requests wait in the owner, in an order of its choice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// This end's, until their answers are acknowledged.
+    /// Maximum number of this end's requests whose answers are not yet acknowledged.
     pub asks_max: u16,
-    /// The peer's, until their answers are acknowledged.
+    /// Maximum number of the peer's requests whose answers are not yet acknowledged.
     pub answers_max: u16,
 }
 
-/// Name of a request among those of its sender.
+/// Identifies a request among those of its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Why a request was not sent. The caller still has it.
+/// The reason why a request was not sent. The caller keeps the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotSent {
-    /// The window is full: an answer must be taken and recorded first; before a farewell, all.
+    /// The window is full. An answer must be taken and recorded first; for a farewell, all answers.
     Full,
-    /// A farewell was sent, and nothing follows it.
+    /// A farewell was sent, and no request may follow it.
     Leaving,
     /// There is no such session.
     NotConnected,
 }
 
-/// The request that a ticket stands for can't be answered any more, nor needs to be.
+/// The ticket's request can no longer be answered, and needs no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stale;
 
-/// A message that was taken.
+/// A handle to a message that was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct Ticket {
@@ -76,13 +76,13 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// Name of the request that was taken, or whose answer was.
+    /// Returns the id of the request that was taken, or whose answer was taken.
     #[must_use]
     pub fn request(&self) -> RequestId {
         RequestId(self.request)
     }
 
-    /// Its kind.
+    /// Returns the message's kind.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
@@ -92,23 +92,23 @@ impl Ticket {
 /// A message offered to the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incoming<'p, P: Speaker> {
-    /// The peer wants something.
+    /// A request from the peer.
     Request(P::Request<'p>),
-    /// The peer answers this request.
+    /// The peer's answer to this request.
     Answer(RequestId, Outcome<P::Answer<'p>>),
 }
 
-/// What to do with a frame that has arrived.
+/// The action to take for a received frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Nothing: it only acknowledged, or was received before.
+    /// Ignore it: it is a pure acknowledgement or a duplicate.
     Skip,
     /// Offer it to the owner.
     Offer,
 }
 
-/// A message that was taken and is not done with: a request without an answer, or anything that the
-/// acknowledgement does not cover.
+/// A taken message that is still outstanding: an unanswered request, or any message that is not yet
+/// acknowledged.
 #[derive(Debug, Clone, Copy)]
 struct Taken {
     seq: u64,
@@ -117,7 +117,7 @@ struct Taken {
     recorded: bool,
 }
 
-/// The memory of some sessions.
+/// A memory pool for a number of sessions.
 pub(super) struct Sessions<'m> {
     space: &'m mut [u8],
     entries: &'m mut [Kept],
@@ -132,7 +132,7 @@ impl<'m> Sessions<'m> {
         limits: SessionLimits,
         count: u32,
     ) -> Result<Sessions<'m>, ArenaFull> {
-        let (messages, bytes) = room::<S>(limits);
+        let (messages, bytes) = capacity::<S>(limits);
         let none = Taken { seq: 0, kind: Kind::ALL[0], answer: false, recorded: true };
         let all = |each: u32| each.checked_mul(count).ok_or(ArenaFull);
         Ok(Sessions {
@@ -143,9 +143,9 @@ impl<'m> Sessions<'m> {
         })
     }
 
-    /// The next of them.
+    /// Takes the next session from the pool.
     pub(super) fn next<S: Speaker>(&mut self) -> Session<'m, S> {
-        let (messages, bytes) = room::<S>(self.limits);
+        let (messages, bytes) = capacity::<S>(self.limits);
         let entries = portion(&mut self.entries, messages);
         Session {
             log: Log::new(portion(&mut self.space, bytes), entries),
@@ -155,7 +155,7 @@ impl<'m> Sessions<'m> {
             epoch: 0,
             acked: 0,
             sent: 0,
-            sent_most: 0,
+            sent_max: 0,
             received: 0,
             request_last: 0,
             peer_request_last: 0,
@@ -173,26 +173,27 @@ pub(super) struct Session<'m, S: Speaker> {
     epoch: u32,
     acked: u64,
     sent: u64,
-    /// The most that was ever put on a connection.
-    sent_most: u64,
+    /// The highest sequence number sent on any connection.
+    sent_max: u64,
     received: u64,
-    /// Name of the last request made.
+    /// Id of the last request made.
     request_last: u64,
-    /// Name of the last request taken.
+    /// Id of the last request taken.
     peer_request_last: u64,
     speaker: PhantomData<S>,
 }
 
 impl<'m, S: Speaker> Session<'m, S> {
-    /// Forgets everything: another peer's session begins.
+    /// Discards all state, to start a session with another peer.
     pub(super) fn clear(&mut self) {
         self.log.clear();
         self.request_last = 0;
         self.renew();
     }
 
-    /// Begins anew with another server. Requests are kept, and are sent again from number 1, but
-    /// for those that mean nothing to it. Answers are dropped, for the new server never asked.
+    /// Restarts the session with a new server. Requests are kept and resent from sequence number 1,
+    /// except those that are valid for one term only. Answers are dropped, because the new server
+    /// did not send their requests.
     pub(super) fn renew(&mut self) {
         self.log.retain(|kept| kept.part == Part::Request && !kept.kind.is_of_one_term());
         self.log.renumber();
@@ -200,7 +201,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.epoch += 1;
         self.acked = 0;
         self.sent = 0;
-        self.sent_most = 0;
+        self.sent_max = 0;
         self.received = 0;
         self.peer_request_last = 0;
     }
@@ -210,9 +211,9 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.log.edit_requests(kind, edit);
     }
 
-    /// Goes on over another connection: the peer has taken everything up to `taken`.
+    /// Resumes on a new connection. The peer has taken all messages up to `taken`.
     pub(super) fn resume(&mut self, taken: u64) -> Result<(), Breach> {
-        if taken < self.acked || taken > self.sent_most {
+        if taken < self.acked || taken > self.sent_max {
             return Err(Breach::Resume);
         }
         self.sent = taken;
@@ -223,28 +224,28 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.limits
     }
 
-    /// Number of the last message taken.
+    /// Returns the sequence number of the last message taken.
     pub(super) fn received(&self) -> u64 {
         self.received
     }
 
-    /// Everything up to this number is recorded.
+    /// Returns the cumulative acknowledgement: all messages up to this number are recorded.
     pub(super) fn ack(&self) -> u64 {
         let open = self.taken().iter().filter(|taken| !taken.recorded);
         open.map(|taken| taken.seq - 1).min().unwrap_or(self.received)
     }
 
-    /// How many messages are kept that may have to be sent again.
+    /// Returns the number of messages kept for retransmission.
     pub(super) fn kept(&self) -> usize {
         self.log.entries().len()
     }
 
-    /// Whether a farewell was sent and not answered.
+    /// Returns true if a farewell is outstanding.
     pub(super) fn is_leaving(&self) -> bool {
         self.asked().any(Kind::is_last)
     }
 
-    /// Whether the window has room for a request of this kind.
+    /// Checks that the window has room for a request of this kind.
     pub(super) fn can_request(&self, kind: Kind) -> Result<(), NotSent> {
         if self.is_leaving() {
             return Err(NotSent::Leaving);
@@ -255,7 +256,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         }
     }
 
-    /// Sends a request, now or when there is a connection.
+    /// Queues a request, to be sent when there is a connection.
     pub(super) fn request(&mut self, request: &S::Request<'_>) -> Result<RequestId, NotSent> {
         let kind = request.kind();
         self.can_request(kind)?;
@@ -264,24 +265,27 @@ impl<'m, S: Speaker> Session<'m, S> {
         Ok(RequestId(self.request_last))
     }
 
-    /// Answers a request that was taken, now or when there is a connection.
+    /// Queues the answer to a taken request, to be sent when there is a connection.
     ///
     /// # Panics
     ///
-    /// If it was answered before, or the answer is of another kind.
+    /// If the request was already answered, or the answer is of a different kind.
     pub(super) fn answer(
         &mut self,
         ticket: Ticket,
         outcome: &Outcome<S::Answer<'_>>,
     ) -> Result<(), Stale> {
-        assert!(!ticket.answer, "answers are not answered");
+        assert!(!ticket.answer, "an answer cannot be answered");
         if ticket.epoch != self.epoch {
             return Err(Stale);
         }
         let open = self.taken().iter().position(|taken| taken.seq == ticket.seq);
         let index = open.expect("a request is answered once");
         let answer = outcome.answer();
-        assert!(answer.is_none_or(|answer| answer.kind() == ticket.kind), "of the request's kind");
+        assert!(
+            answer.is_none_or(|answer| answer.kind() == ticket.kind),
+            "answer of the wrong kind"
+        );
         self.taken.copy_within(index + 1..self.taken_len, index);
         self.taken_len -= 1;
         let part = Part::Answer(outcome.error());
@@ -289,7 +293,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         Ok(())
     }
 
-    /// The outcome of this message is recorded: it need not be sent again.
+    /// Reports that the outcome of this message is recorded, so that the peer need not resend it.
     pub(super) fn recorded(&mut self, ticket: Ticket) {
         if ticket.epoch != self.epoch {
             return;
@@ -297,41 +301,41 @@ impl<'m, S: Speaker> Session<'m, S> {
         for taken in &mut self.taken[..self.taken_len] {
             taken.recorded |= taken.seq == ticket.seq;
         }
-        self.forget_acknowledged();
+        self.drop_acknowledged();
     }
 
-    /// The next message to send on this connection. Its acknowledgement is always the newest.
+    /// Returns the next frame to send on this connection, with the current acknowledgement.
     pub(super) fn next(&self) -> Option<Frame<'_>> {
         let message = self.log.after(self.sent)?;
         Some(Frame { ack: self.ack(), message: Some(message) })
     }
 
-    /// The message that `next` gave is on its way.
+    /// Reports that the message returned by `next` was sent.
     pub(super) fn on_sent(&mut self) {
-        assert!(self.sent < self.log.last(), "`next` gave a message");
+        assert!(self.sent < self.log.last(), "`next` returned a message");
         self.sent += 1;
-        self.sent_most = self.sent_most.max(self.sent);
+        self.sent_max = self.sent_max.max(self.sent);
         if is_active(Mutant::AnswerKeptTillSent) {
             let sent = self.sent;
             self.log.retain(|kept| kept.part == Part::Request || kept.seq > sent);
         }
     }
 
-    /// Takes note of an acknowledgement. Says whether the peer gets on: it acknowledges something
-    /// new, or has nothing left to.
+    /// Processes an acknowledgement. Returns true if the peer is making progress: it acknowledged a
+    /// new message, or has none left to acknowledge.
     pub(super) fn on_ack(&mut self, ack: u64) -> Result<bool, Breach> {
         if ack < self.acked || ack > self.sent {
             return Err(Breach::Ack);
         }
-        let gets_on = ack > self.acked || ack == self.sent;
+        let made_progress = ack > self.acked || ack == self.sent;
         if ack > self.acked {
             self.acked = ack;
             self.log.retain(|kept| kept.part == Part::Request || kept.seq > ack);
         }
-        Ok(gets_on)
+        Ok(made_progress)
     }
 
-    /// Checks a message that arrived.
+    /// Validates a received message.
     pub(super) fn examine(&self, message: &Message<'_>) -> Result<Verdict, End> {
         if message.seq <= self.received {
             return Ok(Verdict::Skip);
@@ -362,7 +366,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         Ok(Verdict::Offer)
     }
 
-    /// What a message that was examined means.
+    /// Parses the payload of a message that passed `examine`.
     pub(super) fn parse<'p>(message: &Message<'p>) -> Result<Incoming<'p, S::Peer>, Malformed> {
         let Message { kind, payload, .. } = *message;
         Ok(match message.part {
@@ -373,7 +377,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         })
     }
 
-    /// Takes the message that was examined last: it will not be offered again.
+    /// Takes the message last passed to `examine`. It will not be offered again.
     pub(super) fn take(&mut self, message: &Message<'_>) -> Ticket {
         assert_eq!(message.seq, self.received + 1, "the message was examined");
         let Message { seq, request, kind, part, .. } = *message;
@@ -393,8 +397,8 @@ impl<'m, S: Speaker> Session<'m, S> {
         &self.taken[..self.taken_len]
     }
 
-    /// Drops the answers that the acknowledgement covers. Requests stay until they are answered.
-    fn forget_acknowledged(&mut self) {
+    /// Drops the taken answers that are acknowledged. Requests stay until they are answered.
+    fn drop_acknowledged(&mut self) {
         let ack = self.ack();
         let mut len = 0;
         for index in 0..self.taken_len {
@@ -407,14 +411,14 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.taken_len = len;
     }
 
-    /// The kinds in this end's window.
+    /// Returns the kinds of the requests in this end's window.
     fn asked(&self) -> impl Iterator<Item = Kind> {
         let waiting = self.log.entries().iter().filter(|kept| kept.part == Part::Request);
         let taken = self.taken().iter().filter(|taken| taken.answer);
         waiting.map(|kept| kept.kind).chain(taken.map(|taken| taken.kind))
     }
 
-    /// The kinds in the peer's window.
+    /// Returns the kinds of the requests in the peer's window.
     fn answering(&self) -> impl Iterator<Item = Kind> {
         let kept = self.log.entries().iter().filter(|kept| kept.part != Part::Request);
         let taken = self.taken().iter().filter(|taken| !taken.answer);
@@ -422,13 +426,13 @@ impl<'m, S: Speaker> Session<'m, S> {
     }
 }
 
-/// Whether a message answers this kept one.
+/// Returns true if `message` is the answer to the queued request `kept`.
 fn answers(message: &Message<'_>, kept: &Kept) -> bool {
     kept.part == Part::Request && kept.request == message.request && kept.kind == message.kind
 }
 
-/// Whether the kinds in a window leave room for one more. A farewell needs the window for itself:
-/// nothing may be left open behind it.
+/// Returns true if `window` has room for a request of `kind`. A farewell requires an empty window,
+/// so that no request is left outstanding.
 fn fits(mut window: impl Iterator<Item = Kind>, kind: Kind, shared_max: u16) -> bool {
     match kind.window() {
         Window::One if kind.is_last() => window.next().is_none(),
@@ -439,16 +443,17 @@ fn fits(mut window: impl Iterator<Item = Kind>, kind: Kind, shared_max: u16) -> 
     }
 }
 
-/// Messages that a session keeps at most, and bytes of their payloads: this end's requests and its
-/// answers to the peer's, both windows full.
-fn room<S: Speaker>(limits: SessionLimits) -> (u32, u32) {
+/// Returns the maximum number of queued messages of a session and the total size of their payloads:
+/// this end's requests and its answers to the peer's, with both windows full.
+fn capacity<S: Speaker>(limits: SessionLimits) -> (u32, u32) {
     let (asks, ask_bytes) = window(S::PARTY, limits.asks_max, |kind| kind.request_bytes().max);
     let (answers, answer_bytes) =
         window(S::Peer::PARTY, limits.answers_max, |kind| kind.answer_bytes().max);
     (asks + answers, ask_bytes + answer_bytes)
 }
 
-/// Requests in the full window of a party, and bytes that belong to them.
+/// Returns the number of requests in a party's full window, and their total size according to
+/// `bytes_max`.
 fn window(asker: Party, shared_max: u16, bytes_max: impl Fn(Kind) -> usize) -> (u32, u32) {
     let (mut count, mut bytes, mut shared) = (u32::from(shared_max), 0, 0);
     for kind in Kind::ALL.into_iter().filter(|kind| kind.asker() == asker) {
@@ -463,7 +468,8 @@ fn window(asker: Party, shared_max: u16, bytes_max: impl Fn(Kind) -> usize) -> (
     (count, bytes + u32::from(shared_max) * shared)
 }
 
-/// Cuts the next portion off a pool; an empty one off a measured pool.
+/// Splits the next `len` elements off `pool`. The result is empty if the pool came from a measuring
+/// arena.
 pub(super) fn portion<'m, T>(pool: &mut &'m mut [T], len: u32) -> &'m mut [T] {
     let rest = core::mem::take(pool);
     let (portion, rest) = rest.split_at_mut((len as usize).min(rest.len()));

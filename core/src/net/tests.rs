@@ -1,4 +1,4 @@
-//! Two endpoints in virtual time over a pair of byte queues, and whatever can happen to those.
+//! Tests of two endpoints in virtual time, connected by a pair of byte queues with injected faults.
 
 extern crate std;
 

@@ -1,6 +1,6 @@
-//! Who gets on after the greeting: as a client with its session, as a guest, or not at all.
+//! Admission after the greeting: as a client with a session, as an admin connection, or not at all.
 //!
-//! What this file deliberately doesn't know: who is on record. Its owner does.
+//! The owner keeps the client records and decides which of these applies.
 
 use super::ServerSessions;
 use super::connection::{Phase, Slot};
@@ -14,9 +14,9 @@ use outrider_hal::{Instant, StreamId};
 use zerocopy::IntoBytes;
 
 impl ServerSessions<'_> {
-    /// Admits a mount that has greeted, as this client. The owner has a durable record of the id
-    /// with the greeting's nonce, and has not evicted it. When the client can't be admitted after
-    /// all, it has been told so.
+    /// Admits an authenticated mount as `client`. The owner must have a durable record of that id
+    /// with the greeting's nonce, and must not have evicted it. If admission fails, the error is
+    /// also sent to the client.
     pub fn admit(
         &mut self,
         now: Instant,
@@ -24,7 +24,7 @@ impl ServerSessions<'_> {
         client: ClientId,
     ) -> Result<SessionId, ErrorCode> {
         let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
-        match self.place(now, answerer.greeting(), client) {
+        match self.find_or_create(now, answerer.greeting(), client) {
             Ok((member, fresh)) => Ok(self.open(now, slot, member, &answerer, fresh)),
             Err(error) => {
                 self.refuse(now, stream, error);
@@ -33,19 +33,19 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// Whether who has greeted, and waits for the owner, has these features too.
+    /// Returns true if all of `features` were negotiated with a peer that is waiting for admission.
     #[must_use]
     pub fn has(&self, stream: StreamId, features: u64) -> bool {
         let answerer = self.waiting(stream).map(|(_, answerer)| answerer);
         answerer.is_some_and(|answerer| answerer.features() & features == features)
     }
 
-    /// Admits a program that asks for reports or a pin.
+    /// Admits an admin connection, which requests reports or a pin.
     pub fn admit_guest(&mut self, now: Instant, stream: StreamId) -> Result<SessionId, ErrorCode> {
         let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
         let guest = |member: &&Member<'_>| member.occupant == Occupant::Guest;
-        let room = self.members.iter().filter(guest).count() < self.limits.guests_max.into();
-        match self.vacant_member().filter(|_| room) {
+        let has_room = self.members.iter().filter(guest).count() < self.limits.guests_max.into();
+        match self.vacant_member().filter(|_| has_room) {
             Some(member) => {
                 self.members[member].occupy(now, Occupant::Guest, answerer.greeting());
                 Ok(self.open(now, slot, member, &answerer, true))
@@ -57,7 +57,7 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// Tells a mount that knocked that it was heard, and ends the connection.
+    /// Answers a reachability probe and ends the connection.
     pub fn answer_knock(&mut self, now: Instant, stream: StreamId) {
         let limits = self.limits.session;
         let admission = Admission {
@@ -71,14 +71,14 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// Tells who has greeted that there is no way on, and ends the connection.
+    /// Sends `error` to a peer that is waiting for admission, and ends the connection.
     pub fn refuse(&mut self, now: Instant, stream: StreamId, error: ErrorCode) {
         if let Some((slot, answerer)) = self.waiting(stream) {
             self.dismiss_with(now, slot, &answerer, Err(error), End::Refusing(error));
         }
     }
 
-    /// The connection of this name, if it waits for the owner.
+    /// Returns the slot and greeting state of `stream`, if it is waiting for admission.
     fn waiting(&self, stream: StreamId) -> Option<(usize, Answerer)> {
         let index = self.slot(stream)?;
         match self.slots[index].phase {
@@ -92,14 +92,15 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// The session that a greeting goes on with, or a new one.
-    fn place(
+    /// Finds the session that a greeting resumes, or creates one. Returns its index and whether it
+    /// is new.
+    fn find_or_create(
         &mut self,
         now: Instant,
         greeting: &Greeting,
         client: ClientId,
     ) -> Result<(usize, bool), ErrorCode> {
-        let here = greeting.term == self.term;
+        let is_this_term = greeting.term == self.term;
         if greeting.role != Role::Mount || greeting.term > self.term {
             return Err(ErrorCode::Stale);
         }
@@ -112,15 +113,16 @@ impl ServerSessions<'_> {
                 return Err(ErrorCode::Invalid);
             }
             // A client that never saw this term's welcome has sent nothing in it.
-            if greeting.attempt <= member.attempt || !here && member.session.received() != 0 {
+            if greeting.attempt <= member.attempt || !is_this_term && member.session.received() != 0
+            {
                 return Err(ErrorCode::Stale);
             }
-            let taken = if here { greeting.received } else { 0 };
+            let taken = if is_this_term { greeting.received } else { 0 };
             member.session.resume(taken).map_err(|_| ErrorCode::Invalid)?;
             member.attempt = greeting.attempt;
             return Ok((index, false));
         }
-        if here && !greeting.farewell {
+        if is_this_term && !greeting.farewell {
             return Err(ErrorCode::Evicted);
         }
         let vacant = self.vacant_member().filter(|_| !self.clients.is_full());
@@ -130,7 +132,7 @@ impl ServerSessions<'_> {
         Ok((index, true))
     }
 
-    /// Welcomes a client, and puts its session on the connection.
+    /// Sends the welcome and attaches the session to the connection.
     fn open(
         &mut self,
         now: Instant,
@@ -146,7 +148,7 @@ impl ServerSessions<'_> {
         let admission = Admission {
             client: match member.occupant {
                 Occupant::Client(client) => client,
-                Occupant::Nobody | Occupant::Guest => ClientId(0),
+                Occupant::Vacant | Occupant::Guest => ClientId(0),
             },
             received: member.session.received(),
             fresh,
@@ -162,7 +164,7 @@ impl ServerSessions<'_> {
         member.id(index)
     }
 
-    /// Ends a greeting with a welcome that opens nothing.
+    /// Ends a greeting with a welcome that opens no session.
     fn dismiss_with(
         &mut self,
         now: Instant,

@@ -1,6 +1,4 @@
-//! A connection: how far it has come, from the first record to the last.
-//!
-//! What this file deliberately doesn't know: the session that it carries.
+//! The state of one server connection, from its first record to its last.
 
 use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::net::End;
@@ -13,14 +11,14 @@ pub(super) enum Phase {
     Free,
     Hello { random: [u8; RANDOM_BYTES] },
     Proof(Answerer),
-    Admission { answerer: Answerer, told: bool },
+    Admission { answerer: Answerer, reported: bool },
     Refusing(End),
     Open { member: u16 },
     Over(End),
 }
 
 impl Phase {
-    /// Whether a new connection may take its place: it has not proved the key.
+    /// Returns true if the connection is unauthenticated, so that a new connection may displace it.
     pub(super) fn is_displaceable(&self) -> bool {
         match self {
             Phase::Hello { .. } | Phase::Proof(_) | Phase::Refusing(_) => true,
@@ -29,17 +27,17 @@ impl Phase {
     }
 }
 
-/// A connection.
+/// A connection slot.
 pub(super) struct Slot<'m> {
     pub(super) stream: StreamId,
     pub(super) phase: Phase,
     pub(super) line: Line<'m>,
-    /// When the greeting, or the refusal, must be over.
+    /// Deadline for the greeting, or for lingering after a refusal.
     pub(super) deadline: Instant,
 }
 
 impl Slot<'_> {
-    /// The connection is over. If it was being refused, that remains the reason.
+    /// Marks the connection as ended. A refusal in progress remains the reason.
     pub(super) fn end(&mut self, end: End) {
         self.phase = match self.phase {
             Phase::Free => Phase::Free,
@@ -51,8 +49,8 @@ impl Slot<'_> {
         };
     }
 
-    /// Sends a last record. The connection stays a while, so that the peer can read it before it
-    /// ends: closing at once, with bytes unread, would throw it away.
+    /// Sends a final record and lingers so that the peer can read it. Closing immediately with
+    /// unread input would discard the record.
     pub(super) fn refuse(&mut self, now: Instant, record: &[u8], linger: Instant, end: End) {
         self.line.discard();
         let fits = self.line.push(now, record, &[]);

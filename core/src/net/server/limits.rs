@@ -1,39 +1,38 @@
-//! How many sessions and connections a server has room for.
-//!
-//! What this file deliberately doesn't know: what memory they take.
+//! Limits on a server's sessions and connections.
 
 use crate::net::line::LineLimits;
 use crate::net::session::SessionLimits;
 
-/// Sizes of a server's table.
+/// Sizes of a server's session table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerSessionsLimits {
-    /// Sessions of clients.
+    /// Maximum number of client sessions.
     pub clients_max: u16,
-    /// Sessions of programs that ask for reports or pins; each lives as long as its connection.
+    /// Maximum number of admin sessions, which request reports or pins. Each lasts as long as its
+    /// connection.
     pub guests_max: u16,
-    /// Connections that there is room for in the greeting, while as many as can be are served.
+    /// Number of slots left for connections in the greeting when all sessions are connected.
     pub half_open_max: u16,
-    /// The windows of each session: `asks_max` of the server's requests, `answers_max` of the
-    /// client's.
+    /// The window sizes of each session: `asks_max` for the server's requests, `answers_max` for
+    /// the client's.
     pub session: SessionLimits,
-    /// The buffers of each connection.
+    /// The buffer sizes of each connection.
     pub line: LineLimits,
 }
 
-/// Why limits can't work.
+/// The reason why limits are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// Nobody could greet.
+    /// `half_open_max` is zero, which reserves no slot for greetings.
     NoHalfOpen,
     /// A buffer is smaller than a record.
     Buffers,
-    /// A client could not be asked for a lock, or could not ask for one.
+    /// A shared window is zero, so lock messages could not be sent in one direction.
     Windows,
 }
 
 impl ServerSessionsLimits {
-    /// Checks what must hold.
+    /// Checks that the limits are valid.
     pub fn validate(&self) -> Result<(), LimitsError> {
         if self.half_open_max == 0 {
             return Err(LimitsError::NoHalfOpen);
@@ -47,7 +46,7 @@ impl ServerSessionsLimits {
         Ok(())
     }
 
-    /// Connections: one for each session, and those in the greeting.
+    /// Returns the number of connection slots: one per session, plus those for greetings.
     #[must_use]
     pub const fn slots(&self) -> u32 {
         self.clients_max as u32 + self.guests_max as u32 + self.half_open_max as u32

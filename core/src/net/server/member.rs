@@ -1,6 +1,4 @@
-//! A session, and who has it.
-//!
-//! What this file deliberately doesn't know: who may have one.
+//! An entry of the server's session table: a session and its occupant.
 
 use crate::format::ClientId;
 use crate::format::wire::Message;
@@ -11,7 +9,7 @@ use crate::net::session::Session;
 use crate::net::{Breach, End};
 use outrider_hal::Instant;
 
-/// Name of a session; never that of another one, as long as the table lives.
+/// Identifies a session. An id is never reused during the lifetime of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId {
     pub(super) index: u16,
@@ -20,29 +18,29 @@ pub struct SessionId {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occupant {
-    Nobody,
+    Vacant,
     Client(ClientId),
     Guest,
 }
 
-/// A session.
+/// An entry of the session table.
 pub(super) struct Member<'m> {
     pub(super) session: Session<'m, Server>,
     pub(super) generation: u32,
     pub(super) occupant: Occupant,
     pub(super) nonce: [u8; 16],
     pub(super) attempt: u64,
-    /// The connection.
+    /// The slot of the session's connection.
     pub(super) slot: Option<u16>,
-    /// Why there is none.
+    /// The reason why the last connection ended.
     pub(super) end: End,
-    /// What the owner was told last.
-    pub(super) up_told: bool,
-    pub(super) message_told: bool,
+    /// The connection state last reported to the owner.
+    pub(super) up_reported: bool,
+    pub(super) message_reported: bool,
     /// The farewell was answered.
-    pub(super) parted: bool,
-    /// When the peer was last heard, as long as there is no connection.
-    pub(super) heard: Instant,
+    pub(super) farewell_done: bool,
+    /// The time at which the peer was last seen. Valid while there is no connection.
+    pub(super) last_seen: Instant,
 }
 
 impl<'m> Member<'m> {
@@ -50,15 +48,15 @@ impl<'m> Member<'m> {
         Member {
             session,
             generation: 0,
-            occupant: Occupant::Nobody,
+            occupant: Occupant::Vacant,
             nonce: [0; 16],
             attempt: 0,
             slot: None,
             end: End::Closed,
-            up_told: false,
-            message_told: false,
-            parted: false,
-            heard: Instant(0),
+            up_reported: false,
+            message_reported: false,
+            farewell_done: false,
+            last_seen: Instant(0),
         }
     }
 
@@ -71,24 +69,24 @@ impl<'m> Member<'m> {
         self.occupant = occupant;
         self.nonce = greeting.nonce;
         self.attempt = greeting.attempt;
-        self.heard = now;
+        self.last_seen = now;
     }
 
     pub(super) fn vacate(&mut self) {
-        if self.occupant != Occupant::Nobody {
+        if self.occupant != Occupant::Vacant {
             self.generation += 1;
         }
-        self.occupant = Occupant::Nobody;
+        self.occupant = Occupant::Vacant;
         self.slot = None;
-        self.up_told = false;
-        self.message_told = false;
-        self.parted = false;
+        self.up_reported = false;
+        self.message_reported = false;
+        self.farewell_done = false;
     }
 
-    /// Checks that a guest asks for nothing but reports, a pin, and to take an operator's word.
+    /// Checks that an admin connection requests only reports, a pin, or a manual fence.
     pub(super) fn check_guest(&self, line: &Line<'_>) -> Result<(), End> {
-        let strange = |message: Message<'_>| !message.kind.is_for_guests();
-        match self.occupant == Occupant::Guest && line.message().is_some_and(strange) {
+        let is_forbidden = |message: Message<'_>| !message.kind.is_for_guests();
+        match self.occupant == Occupant::Guest && line.message().is_some_and(is_forbidden) {
             true => Err(Breach::Guest.into()),
             false => Ok(()),
         }

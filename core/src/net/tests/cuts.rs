@@ -1,18 +1,18 @@
-//! A whole conversation, cut at every byte, in both directions.
+//! Tests that cut the connection at every byte of an exchange, in both directions.
 
 use super::world::{World, with_world};
 use crate::format::wire::Kind;
 use core::time::Duration;
 
-/// Requests of both sides and of several kinds, a pause, and more of them.
-fn converse(world: &mut World<'_>) {
+/// Sends requests of several kinds from both sides, pauses, and sends more.
+fn exchange(world: &mut World<'_>) {
     for round in 0..2 {
         for kind in
             [Kind::LockAsk, Kind::Transaction, Kind::LockAsk, Kind::LockAsk, Kind::Transaction]
         {
-            world.client_asks(kind);
+            world.client_requests(kind);
             world.flow();
-            world.server_asks(world.leader, [Kind::LockTell, Kind::Recover][round]);
+            world.server_requests(world.leader, [Kind::LockTell, Kind::Recover][round]);
         }
         for _ in 0..10 {
             world.flow();
@@ -21,13 +21,13 @@ fn converse(world: &mut World<'_>) {
     }
 }
 
-fn cut_everywhere(move_on: bool, farewell: bool) {
+fn cut_everywhere(fail_over_on_cut: bool, farewell: bool) {
     let total = with_world(|world| {
         world.connect(0);
-        converse(world);
+        exchange(world);
         world.settle();
         if farewell {
-            world.client_asks(Kind::Farewell);
+            world.client_requests(Kind::Farewell);
             world.settle();
         }
         assert!(world.asked.len() >= 6);
@@ -37,12 +37,12 @@ fn cut_everywhere(move_on: bool, farewell: bool) {
         for at in 0..total {
             with_world(|world| {
                 world.cut_at[direction] = Some(at);
-                world.move_on = move_on;
+                world.fail_over_on_cut = fail_over_on_cut;
                 world.connect(0);
-                converse(world);
+                exchange(world);
                 world.settle();
                 if farewell {
-                    world.client_asks(Kind::Farewell);
+                    world.client_requests(Kind::Farewell);
                     world.settle();
                     assert!(world.client.is_parted());
                 }
@@ -53,16 +53,16 @@ fn cut_everywhere(move_on: bool, farewell: bool) {
 }
 
 #[test]
-fn a_cut_at_any_byte_changes_nothing() {
+fn session_survives_disconnect_at_any_byte() {
     cut_everywhere(false, false);
 }
 
 #[test]
-fn a_cut_at_any_byte_and_another_server_change_nothing() {
+fn session_survives_failover_at_any_byte() {
     cut_everywhere(true, false);
 }
 
 #[test]
-fn a_farewell_ends_the_session_whatever_is_cut() {
+fn farewell_completes_despite_disconnect_at_any_byte() {
     cut_everywhere(false, true);
 }

@@ -1,7 +1,7 @@
-//! Who may come in, and what becomes of everybody else.
+//! Tests of authentication, admission and refusal.
 
 use super::raw::{
-    NOW, Raw, first_admission, first_greeting, hear_client, hear_server, tell_client, tell_server,
+    NOW, Raw, drain_client, drain_server, feed_client, feed_server, first_admission, first_greeting,
 };
 use super::std::vec::Vec;
 use super::world::{
@@ -26,7 +26,7 @@ use zerocopy::FromZeros;
 
 const TERM: Term = Term::new(4, 2);
 
-/// A server in its term, and a client of each of these configurations.
+/// Runs `run` with a server that has begun its term, and one client per configuration.
 fn with_nodes<T, const CLIENTS: usize>(
     server: Cluster,
     clients: [ClientSessionConfig; CLIENTS],
@@ -44,7 +44,7 @@ fn with_nodes<T, const CLIENTS: usize>(
     })
 }
 
-/// Connects, and lets the bytes flow until nobody says anything. Gives what either side said.
+/// Connects and exchanges bytes until both sides are idle. Returns the bytes that each side sent.
 fn greet(
     server: &mut ServerSessions<'_>,
     client: &mut ClientSession<'_>,
@@ -55,10 +55,10 @@ fn greet(
     server.accept(NOW, stream, random).unwrap();
     client.connect(NOW, stream, random.map(|byte| !byte));
     let (mut up, mut down) = (Vec::new(), Vec::new());
-    let mut said = hear_client(client, stream);
+    let mut output = drain_client(client, stream);
     loop {
-        let answered = tell_server(server, stream, &said);
-        let next = tell_client(client, stream, &answered);
+        let answered = feed_server(server, stream, &output);
+        let next = feed_client(client, stream, &answered);
         let mut greeted = false;
         while let Some(event) = server.poll_event() {
             if let ServerSessionsEvent::Greeted(stream, greeting) = event {
@@ -67,7 +67,7 @@ fn greet(
             }
         }
         let quiet = next.is_empty() && answered.is_empty() && !greeted;
-        up.extend(core::mem::replace(&mut said, next));
+        up.extend(core::mem::replace(&mut output, next));
         down.extend(answered);
         if quiet {
             return (up, down);
@@ -79,15 +79,15 @@ fn admit_nine(server: &mut ServerSessions<'_>, stream: StreamId, _: &Greeting) {
     let _ = server.admit(NOW, stream, ClientId(9));
 }
 
-fn nobody(_: &mut ServerSessions<'_>, _: StreamId, greeting: &Greeting) {
-    panic!("nobody proved the key: {greeting:?}");
+fn admit_none(_: &mut ServerSessions<'_>, _: StreamId, greeting: &Greeting) {
+    panic!("an unauthenticated peer reached admission: {greeting:?}");
 }
 
-/// How a greeting between these two ends, at either end, when nobody may get in.
+/// Runs a greeting that must be refused. Returns the end reasons at the client and at the server.
 fn refused(server: Cluster, client: Cluster) -> (End, End) {
     with_nodes(server, [client_config(client, 1)], |server, [client]| {
         let stream = StreamId(1);
-        greet(server, client, stream, nobody);
+        greet(server, client, stream, admit_none);
         assert_eq!(server.sessions().count(), 0);
         let (_, at_client) = client.poll_close().unwrap();
         server.closed(stream);
@@ -130,14 +130,14 @@ fn a_mount_gets_its_id_and_keeps_it() {
 }
 
 #[test]
-fn another_volume_is_told_so() {
+fn wrong_volume_is_refused() {
     let other = Cluster { fsid: 1, ..cluster() };
     let ends = refused(cluster(), other);
     assert_eq!(ends, (hint(ErrorCode::WrongVolume), End::Refusing(ErrorCode::WrongVolume)));
 }
 
 #[test]
-fn another_version_is_told_so() {
+fn incompatible_version_is_refused() {
     let newer = Cluster { version_min: 2, version_max: 3, ..cluster() };
     let ends = refused(cluster(), newer);
     assert_eq!(ends, (hint(ErrorCode::BadVersion), End::Refusing(ErrorCode::BadVersion)));
@@ -146,7 +146,7 @@ fn another_version_is_told_so() {
 }
 
 #[test]
-fn a_missing_feature_is_told() {
+fn missing_required_feature_is_refused() {
     let needs = Cluster { features: 0b110, features_required: 0b100, ..cluster() };
     let knows = Cluster { features: 0b011, ..cluster() };
     for (server, client) in [(needs, knows), (knows, needs)] {
@@ -156,7 +156,7 @@ fn a_missing_feature_is_told() {
 }
 
 #[test]
-fn versions_and_features_in_common_are_found() {
+fn common_version_and_features_are_negotiated() {
     let server = Cluster { version_max: 3, features: 0b110, features_required: 0b10, ..cluster() };
     let client = Cluster { version_max: 2, features: 0b011, ..cluster() };
     with_nodes(server, [client_config(client, 1)], |server, [client]| {
@@ -166,14 +166,14 @@ fn versions_and_features_in_common_are_found() {
 }
 
 #[test]
-fn another_key_is_told_so() {
+fn wrong_key_is_refused() {
     let other = Cluster { key: ClusterKey([8; 32]), ..cluster() };
     let ends = refused(cluster(), other);
     assert_eq!(ends, (hint(ErrorCode::BadMac), End::Refusing(ErrorCode::BadMac)));
 }
 
 #[test]
-fn a_server_that_does_not_know_the_key_is_not_believed() {
+fn client_rejects_server_with_wrong_key() {
     let other = Cluster { key: ClusterKey([8; 32]), ..cluster() };
     with_nodes(cluster(), [client_config(cluster(), 1)], |_, [client]| {
         Raw::server(client, &other, StreamId(1), TERM, &first_admission());
@@ -183,7 +183,7 @@ fn a_server_that_does_not_know_the_key_is_not_believed() {
 }
 
 #[test]
-fn a_server_of_an_older_term_is_not_listened_to() {
+fn client_rejects_server_of_older_term() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |_, [client]| {
         let newer = Term::new(5, 0);
         Raw::server(client, &cluster(), StreamId(1), newer, &first_admission());
@@ -197,7 +197,7 @@ fn a_server_of_an_older_term_is_not_listened_to() {
 }
 
 #[test]
-fn a_welcome_must_fit_the_session() {
+fn welcome_must_match_session_state() {
     let end = |first: Admission, then: Admission, term| {
         with_nodes(cluster(), [client_config(cluster(), 1)], |_, [client]| {
             Raw::server(client, &cluster(), StreamId(1), TERM, &first);
@@ -214,12 +214,13 @@ fn a_welcome_must_fit_the_session() {
     let resumed = Admission { fresh: false, ..first };
     assert_eq!(end(first, resumed, TERM), None);
     assert_eq!(end(first, first, Term::new(5, 0)), None);
-    // The same server has lost the session, or knows of messages that were never sent.
+    // The same server has lost the session, or claims to have received messages that were never
+    // sent.
     assert_eq!(end(first, first, TERM), breach(Breach::Resume));
     assert_eq!(end(first, Admission { received: 1, ..resumed }, TERM), breach(Breach::Resume));
     let ahead = Admission { received: 1, ..first };
     assert_eq!(end(first, ahead, Term::new(5, 0)), breach(Breach::Resume));
-    // Another id, none, or more requests than there is room for.
+    // A different id, no id, or a window larger than the client supports.
     let other = Admission { client: ClientId(8), ..resumed };
     assert_eq!(end(first, other, TERM), breach(Breach::Identity));
     let none = Admission { client: ClientId(0), ..first };
@@ -229,7 +230,7 @@ fn a_welcome_must_fit_the_session() {
 }
 
 #[test]
-fn a_recorded_conversation_opens_nothing() {
+fn replayed_greeting_is_rejected() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         let (up, down) = greet(server, client, StreamId(1), admit_nine);
         assert!(client.is_up());
@@ -237,43 +238,43 @@ fn a_recorded_conversation_opens_nothing() {
 
         let stream = StreamId(2);
         server.accept(NOW, stream, [0x77; 16]).unwrap();
-        let said = tell_server(server, stream, &up);
-        assert_ne!(said, down, "another challenge");
+        let output = feed_server(server, stream, &up);
+        assert_ne!(output, down, "each challenge is unique");
         assert!(!matches!(server.poll_event(), Some(ServerSessionsEvent::Greeted(_, _))));
         server.closed(stream);
         assert_eq!(server.poll_close(), Some((stream, End::Refusing(ErrorCode::BadMac))));
-        assert!(server.is_up(session), "the true connection is untouched");
+        assert!(server.is_up(session), "the original connection is unaffected");
 
         client.disconnect();
         client.poll_close().unwrap();
         client.connect(NOW, stream, [0x78; 16]);
-        hear_client(client, stream);
-        tell_client(client, stream, &down);
+        drain_client(client, stream);
+        feed_client(client, stream, &down);
         assert_eq!(client.poll_close(), Some((stream, End::Refusing(ErrorCode::BadMac))));
     });
 }
 
 #[test]
-fn a_mirror_opens_nothing() {
+fn reflected_greeting_is_rejected() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         let stream = StreamId(1);
         client.connect(NOW, stream, [0x78; 16]);
-        let hello = hear_client(client, stream);
-        tell_client(client, stream, &hello);
+        let hello = drain_client(client, stream);
+        feed_client(client, stream, &hello);
         let (_, end) = client.poll_close().unwrap();
         assert!(matches!(end, End::Record(_) | End::Malformed(_)), "{end:?}");
 
-        // A server's own challenge, given back as a proof, and a client's proof as a welcome.
+        // Reflect the server's own challenge back to it as a proof.
         server.accept(NOW, stream, [1; 16]).unwrap();
-        let challenge = tell_server(server, stream, &hello);
-        tell_server(server, stream, &challenge);
+        let challenge = feed_server(server, stream, &hello);
+        feed_server(server, stream, &challenge);
         let (_, end) = server.poll_close().unwrap();
         assert!(matches!(end, End::Record(_) | End::Malformed(_)), "{end:?}");
     });
 }
 
 #[test]
-fn bytes_of_another_connection_do_not_pass() {
+fn records_from_another_connection_are_rejected() {
     let configs = [client_config(cluster(), 1), client_config(cluster(), 2)];
     with_nodes(cluster(), configs, |server, [one, two]| {
         greet(server, one, StreamId(1), |server, stream, _| {
@@ -283,18 +284,18 @@ fn bytes_of_another_connection_do_not_pass() {
             server.admit(NOW, stream, ClientId(2)).unwrap();
         });
         one.request(&ClientRequest::Statfs).unwrap();
-        let said = hear_client(one, StreamId(1));
-        tell_server(server, StreamId(2), &said);
+        let output = drain_client(one, StreamId(1));
+        feed_server(server, StreamId(2), &output);
         let end = End::Record(BadRecord::Checksum);
         assert_eq!(server.poll_close(), Some((StreamId(2), end)));
-        // Nor do they pass in the other direction.
-        tell_client(one, StreamId(1), &said);
+        // The bytes are also rejected in the other direction.
+        feed_client(one, StreamId(1), &output);
         assert_eq!(one.poll_close(), Some((StreamId(1), end)));
     });
 }
 
 #[test]
-fn an_eviction_is_told_by_who_knows_the_key() {
+fn eviction_refusal_is_authenticated() {
     with_world(|world| {
         world.evicted = true;
         world.connect(0);
@@ -309,7 +310,7 @@ fn an_eviction_is_told_by_who_knows_the_key() {
 }
 
 #[test]
-fn a_session_that_is_gone_is_not_made_again() {
+fn dismissed_session_is_not_recreated() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
         let session = server.find(ClientId(9)).unwrap();
@@ -317,7 +318,7 @@ fn a_session_that_is_gone_is_not_made_again() {
         assert_eq!(server.poll_close(), Some((StreamId(1), End::Dropped)));
         assert_eq!(
             server.request(session, &ServerRequest::Recover(KeyBytes::ZERO)).err(),
-            Some(NOT)
+            Some(NOT_CONNECTED)
         );
         client.closed(StreamId(1));
         client.poll_close().unwrap();
@@ -327,10 +328,10 @@ fn a_session_that_is_gone_is_not_made_again() {
     });
 }
 
-const NOT: NotSent = NotSent::NotConnected;
+const NOT_CONNECTED: NotSent = NotSent::NotConnected;
 
 #[test]
-fn of_two_connections_the_later_made_lives() {
+fn newer_of_two_connections_wins() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, _| {
         let second = Greeting { attempt: 2, ..first_greeting() };
         Raw::client(server, &cluster(), StreamId(2), &second);
@@ -341,12 +342,12 @@ fn of_two_connections_the_later_made_lives() {
             let ask = crate::net::greeting::Asker::ask;
             let (mut asker, hello) = ask(&cluster(), greeting, [3; 16]);
             use zerocopy::IntoBytes;
-            let challenge = tell_server(server, stream, &raw.seal(hello.as_bytes()));
+            let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
             let proof = asker.on_challenge(&cluster(), &raw.open(&challenge)).unwrap();
-            tell_server(server, stream, &raw.seal(proof.as_bytes()));
+            feed_server(server, stream, &raw.seal(proof.as_bytes()));
             server.admit(NOW, stream, ClientId(9))
         };
-        // Made before, greeted later.
+        // An older connection that completes its greeting later.
         let first = refused(server, StreamId(1), &first_greeting());
         assert_eq!(first, Err(ErrorCode::Stale));
         // Another mount with the same id.
@@ -357,7 +358,7 @@ fn of_two_connections_the_later_made_lives() {
 }
 
 #[test]
-fn strangers_keep_nobody_out() {
+fn unauthenticated_connections_do_not_block_clients() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
         let session = server.find(ClientId(9)).unwrap();
@@ -366,19 +367,19 @@ fn strangers_keep_nobody_out() {
             let accepted = server.accept(Instant(NOW.0 + stream), StreamId(stream), [0; 16]);
             displaced += usize::from(accepted.unwrap().is_some());
         }
-        // They have all but what is in use.
+        // Unauthenticated connections occupy every slot that is not in use.
         let slots = LINKS.slots() as usize;
         assert_eq!(displaced, 100 - (slots - 1));
         assert!(server.is_up(session));
-        // Other clients still get in: what has become free is used first, and then the oldest
-        // stranger makes room.
+        // New connections are still accepted: first into a free slot, then by displacing the oldest
+        // unauthenticated connection.
         server.dismiss(session);
         while server.poll_close().is_some() {}
         client.closed(StreamId(1));
         client.poll_close().unwrap();
         assert_eq!(server.accept(NOW, StreamId(300), [0; 16]), Ok(None));
         assert!(server.accept(NOW, StreamId(301), [0; 16]).unwrap().is_some());
-        // And in the end all strangers are gone.
+        // All unauthenticated connections eventually time out.
         server.step(NOW.plus(Timing::DEFAULT.greeting + Duration::from_secs(1)));
         let mut late = 0;
         while let Some((_, end)) = server.poll_close() {
@@ -389,7 +390,7 @@ fn strangers_keep_nobody_out() {
 }
 
 #[test]
-fn who_has_proved_the_key_is_not_displaced() {
+fn authenticated_connection_is_not_displaced() {
     let configs = [1, 2, 3, 4, 5].map(|nonce| client_config(cluster(), nonce));
     with_nodes(cluster(), configs, |server, [one, two, three, four, five]| {
         let wait = |_: &mut ServerSessions<'_>, _: StreamId, _: &Greeting| {};
@@ -404,22 +405,22 @@ fn who_has_proved_the_key_is_not_displaced() {
         server.admit(NOW, StreamId(4), ClientId(3)).unwrap();
         let full = server.admit(NOW, StreamId(2), ClientId(2));
         assert_eq!(full, Err(ErrorCode::TooMany));
-        let said = hear_server(server, StreamId(2));
-        tell_client(two, StreamId(2), &said);
+        let output = drain_server(server, StreamId(2));
+        feed_client(two, StreamId(2), &output);
         let end = End::Refused { error: ErrorCode::TooMany, proven: true };
         assert_eq!(two.poll_close(), Some((StreamId(2), end)));
     });
 }
 
 #[test]
-fn a_knock_is_heard_and_opens_nothing() {
+fn probe_is_answered_and_opens_no_session() {
     let knock = ClientSessionConfig { role: Role::Knock, ..client_config(cluster(), 1) };
     with_nodes(cluster(), [knock], |server, [client]| {
-        let heard = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
+        let answer_probe = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
             assert_eq!(greeting.role, Role::Knock);
             server.answer_knock(NOW, stream);
         };
-        greet(server, client, StreamId(1), heard);
+        greet(server, client, StreamId(1), answer_probe);
         assert_eq!(client.poll_close(), Some((StreamId(1), End::Knocked)));
         server.closed(StreamId(1));
         assert_eq!(server.poll_close(), Some((StreamId(1), End::Knocked)));
@@ -428,7 +429,7 @@ fn a_knock_is_heard_and_opens_nothing() {
 }
 
 #[test]
-fn a_guest_may_ask_for_the_status_and_nothing_else() {
+fn admin_connection_may_request_status_but_not_root() {
     let status = ClientSessionConfig { role: Role::Status, ..client_config(cluster(), 1) };
     let admit = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
         assert_eq!(greeting.role, Role::Status);
@@ -441,10 +442,10 @@ fn a_guest_may_ask_for_the_status_and_nothing_else() {
         assert_eq!(other.poll_close(), Some((StreamId(2), end)));
 
         client.request(&ClientRequest::Status).unwrap();
-        let said = hear_client(client, StreamId(1));
-        tell_server(server, StreamId(1), &said);
+        let output = drain_client(client, StreamId(1));
+        feed_server(server, StreamId(1), &output);
         let Some(ServerSessionsEvent::Message(session)) = server.poll_event() else {
-            panic!("a message");
+            panic!("expected a message");
         };
         assert_eq!(server.head(session), Some(Incoming::Request(ClientRequest::Status)));
         let ticket = server.take(NOW, session).unwrap();
@@ -461,16 +462,16 @@ fn a_guest_may_ask_for_the_status_and_nothing_else() {
             blocks_quarantined: 0,
         };
         server.answer(session, ticket, &Outcome::Done(ServerAnswer::Status(answer))).unwrap();
-        let said = hear_server(server, StreamId(1));
-        tell_client(client, StreamId(1), &said);
+        let output = drain_server(server, StreamId(1));
+        feed_client(client, StreamId(1), &output);
         let Some(Incoming::Answer(_, Outcome::Done(got))) = client.head() else {
-            panic!("an answer");
+            panic!("expected an answer");
         };
         assert_eq!(got, ServerAnswer::Status(answer));
 
         client.request(&ClientRequest::Root).unwrap();
-        let said = hear_client(client, StreamId(1));
-        tell_server(server, StreamId(1), &said);
+        let output = drain_client(client, StreamId(1));
+        feed_server(server, StreamId(1), &output);
         server.closed(StreamId(2));
         assert_eq!(server.poll_close().unwrap().1, End::Breach(Breach::Guest));
         assert_eq!(server.head(session), None);
@@ -479,7 +480,7 @@ fn a_guest_may_ask_for_the_status_and_nothing_else() {
 }
 
 #[test]
-fn the_last_answer_is_acknowledged_although_nobody_speaks() {
+fn last_answer_is_acknowledged_on_idle_connection() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         let stream = StreamId(1);
         greet(server, client, stream, admit_nine);
@@ -489,53 +490,53 @@ fn the_last_answer_is_acknowledged_although_nobody_speaks() {
         client.step(NOW);
         assert!(client.kept() == 1 && server.kept(session) == 0);
 
-        let said = hear_client(client, stream);
-        tell_server(server, stream, &said);
+        let output = drain_client(client, stream);
+        feed_server(server, stream, &output);
         let ticket = server.take(NOW, session).unwrap();
         let failed = Outcome::Failed(ErrorCode::Busy, None);
         server.answer(session, ticket, &failed).unwrap();
-        let said = hear_server(server, stream);
-        tell_client(client, stream, &said);
+        let output = drain_server(server, stream);
+        feed_client(client, stream, &output);
         let ticket = client.take(NOW).unwrap();
-        assert!(hear_client(client, stream).is_empty(), "nothing is recorded yet");
+        assert!(drain_client(client, stream).is_empty(), "nothing is recorded yet");
         client.recorded(ticket);
-        assert!(hear_client(client, stream).is_empty(), "it may still travel with something");
+        assert!(drain_client(client, stream).is_empty(), "the acknowledgement is delayed");
         assert_eq!(server.kept(session), 1);
         let due = client.poll_timeout().unwrap();
         assert_eq!(due, NOW.plus(Timing::DEFAULT.ack_delay));
         client.step(due);
-        let said = hear_client(client, stream);
-        tell_server(server, stream, &said);
+        let output = drain_client(client, stream);
+        feed_server(server, stream, &output);
         assert_eq!(server.kept(session), 0);
         assert!(!client.is_parted(), "the farewell failed");
     });
 }
 
 #[test]
-fn a_farewell_that_was_answered_counts_however_the_connection_ends() {
+fn answered_farewell_counts_even_if_server_closes_first() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         let stream = StreamId(1);
         greet(server, client, stream, admit_nine);
         let session = server.find(ClientId(9)).unwrap();
         client.request(&ClientRequest::Farewell).unwrap();
         client.step(NOW);
-        let said = hear_client(client, stream);
-        tell_server(server, stream, &said);
+        let output = drain_client(client, stream);
+        feed_server(server, stream, &output);
         let ticket = server.take(NOW, session).unwrap();
         server.answer(session, ticket, &Outcome::Done(ServerAnswer::Farewell)).unwrap();
-        let said = hear_server(server, stream);
-        tell_client(client, stream, &said);
+        let output = drain_server(server, stream);
+        feed_client(client, stream, &output);
         let ticket = client.take(NOW).unwrap();
         client.recorded(ticket);
-        // The server has forgotten the client, and is quicker than its next step. Greeting
-        // again the client would be told that it was evicted.
+        // The server has dropped the client and closes the connection before the client's next
+        // step. If the client reconnected, it would be refused as evicted.
         client.closed(stream);
         assert_eq!(client.poll_close(), Some((stream, End::Farewell)));
     });
 }
 
 #[test]
-fn an_evicted_client_comes_back_as_another() {
+fn evicted_client_reconnects_with_new_id() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
         client.request(&ClientRequest::Statfs).unwrap();
@@ -556,16 +557,16 @@ fn an_evicted_client_comes_back_as_another() {
 }
 
 #[test]
-fn a_term_ends_with_everything_in_flight() {
+fn term_change_with_requests_in_flight_in_both_directions() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         let stream = StreamId(1);
         greet(server, client, stream, admit_nine);
         let session = server.find(ClientId(9)).unwrap();
         server.request(session, &ServerRequest::Recover(KeyBytes::ZERO)).unwrap();
         client.request(&ClientRequest::Statfs).unwrap();
-        let (up, down) = (hear_client(client, stream), hear_server(server, stream));
-        tell_server(server, stream, &up);
-        tell_client(client, stream, &down);
+        let (up, down) = (drain_client(client, stream), drain_server(server, stream));
+        feed_server(server, stream, &up);
+        feed_client(client, stream, &down);
         let at_server = server.take(NOW, session).unwrap();
         let at_client = client.take(NOW).unwrap();
 
@@ -581,7 +582,7 @@ fn a_term_ends_with_everything_in_flight() {
         greet(server, client, StreamId(2), admit_nine);
         let again = server.find(ClientId(9)).unwrap();
         assert_ne!(again, session);
-        // The client's request is there again, the server's is forgotten on both sides.
+        // The client's request is resent. The server's request is dropped on both sides.
         assert_eq!(server.head(again), Some(Incoming::Request(ClientRequest::Statfs)));
         assert_eq!(client.head(), None);
         let failed = Outcome::Failed(ErrorCode::Stopping, None);
@@ -591,7 +592,7 @@ fn a_term_ends_with_everything_in_flight() {
 }
 
 #[test]
-fn limits_that_cannot_work_are_named() {
+fn invalid_limits_are_rejected_with_reason() {
     assert_eq!(LINKS.validate(), Ok(()));
     let limits = ServerSessionsLimits { half_open_max: 0, ..LINKS };
     assert_eq!(limits.validate(), Err(LimitsError::NoHalfOpen));
@@ -607,7 +608,7 @@ fn limits_that_cannot_work_are_named() {
 }
 
 #[test]
-fn what_belongs_to_one_term_is_not_sent_to_the_next() {
+fn single_term_requests_are_not_resent_to_next_term() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
         let ask = ClientRequest::LockAsk(LockRecord::new_zeroed());
@@ -615,7 +616,7 @@ fn what_belongs_to_one_term_is_not_sent_to_the_next() {
             client.request(&request).unwrap();
         }
         assert_eq!(client.can_request(Kind::LockAsk), Err(NotSent::Full));
-        // Within the term, another connection changes nothing.
+        // A reconnect within the term drops no request.
         client.disconnect();
         client.poll_close().unwrap();
         greet(server, client, StreamId(2), admit_nine);
@@ -628,7 +629,7 @@ fn what_belongs_to_one_term_is_not_sent_to_the_next() {
         greet(server, client, StreamId(3), admit_nine);
         assert_eq!(client.kept(), 1);
         let session = server.find(ClientId(9)).unwrap();
-        tell_server(server, StreamId(3), &hear_client(client, StreamId(3)));
+        feed_server(server, StreamId(3), &drain_client(client, StreamId(3)));
         assert_eq!(server.head(session), Some(Incoming::Request(ClientRequest::Statfs)));
     });
 }

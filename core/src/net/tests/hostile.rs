@@ -1,6 +1,6 @@
-//! Peers that send whatever they like: strangers, and members that break the rules.
+//! Tests with misbehaving peers: unauthenticated ones, and admitted ones that violate the protocol.
 
-use super::raw::{NOW, Raw, first_admission, first_greeting, tell_client, tell_server};
+use super::raw::{NOW, Raw, feed_client, feed_server, first_admission, first_greeting};
 use super::std::vec;
 use super::std::vec::Vec;
 use super::world::{WINDOWS, carve_client, carve_server, client_config, cluster, with_arena};
@@ -43,7 +43,7 @@ fn with_client<T>(run: impl FnOnce(&mut ClientSession<'_>) -> T) -> T {
     })
 }
 
-/// A client that has been welcomed, and its session.
+/// Returns an admitted client and its session.
 fn member(server: &mut ServerSessions<'_>) -> (Raw, SessionId) {
     let raw = Raw::client(server, &cluster(), STREAM, &first_greeting());
     (raw, server.find(ClientId(9)).unwrap())
@@ -53,7 +53,7 @@ fn request(seq: u64, request: u64, kind: Kind, payload: &[u8]) -> Frame<'_> {
     Frame { ack: 0, message: Some(Message { seq, request, kind, part: Part::Request, payload }) }
 }
 
-/// A payload about a lock, of no meaning.
+/// A dummy lock payload.
 const LOCK: [u8; 38] = [0; 38];
 
 fn revoke() -> ServerRequest<'static> {
@@ -61,12 +61,13 @@ fn revoke() -> ServerRequest<'static> {
     ServerRequest::LockTell(LockTell { lock, root: None })
 }
 
-/// How a connection ends over which a member sends these frames, before anything is taken.
+/// Sends `frames` from an admitted client, and returns the reason why the connection ended, if it
+/// did. No request is answered.
 fn end_of(frames: &[Frame<'_>]) -> Option<End> {
     with_server(|server| {
         let (mut raw, session) = member(server);
         for frame in frames {
-            tell_server(server, STREAM, &raw.frame(frame));
+            feed_server(server, STREAM, &raw.frame(frame));
             if server.head(session).is_some() {
                 let _ = server.take(NOW, session).unwrap();
             }
@@ -76,11 +77,11 @@ fn end_of(frames: &[Frame<'_>]) -> Option<End> {
 }
 
 #[test]
-fn what_may_not_be_said_ends_the_connection() {
+fn protocol_violations_end_the_connection() {
     let lock = |seq, name| request(seq, name, Kind::LockAsk, &LOCK);
     let breach = |breach| Some(End::Breach(breach));
     assert_eq!(end_of(&[lock(1, 1), lock(2, 2)]), None);
-    assert_eq!(end_of(&[lock(1, 1), lock(1, 1), lock(2, 2)]), None, "doubles are dropped");
+    assert_eq!(end_of(&[lock(1, 1), lock(1, 1), lock(2, 2)]), None, "duplicates are dropped");
     assert_eq!(end_of(&[lock(2, 1)]), breach(Breach::Gap));
     assert_eq!(end_of(&[lock(1, 1), lock(3, 2)]), breach(Breach::Gap));
     assert_eq!(end_of(&[lock(1, 2), lock(2, 2)]), breach(Breach::RequestOrder));
@@ -98,14 +99,14 @@ fn what_may_not_be_said_ends_the_connection() {
 }
 
 #[test]
-fn more_than_the_window_ends_the_connection() {
+fn exceeding_the_window_ends_the_connection() {
     let most = u64::from(WINDOWS.answers_max);
     let frames: Vec<_> = (1..=most).map(|n| request(n, n, Kind::LockAsk, &LOCK)).collect();
     assert_eq!(end_of(&frames), None);
     let mut more = frames.clone();
     more.push(request(most + 1, most + 1, Kind::Statfs, &[]));
     assert_eq!(end_of(&more), Some(End::Breach(Breach::Window)));
-    // Kinds with a window of their own still get in, once.
+    // A kind with its own window is still accepted, but only once.
     let mut loan = [0; 32];
     loan[0] = 1;
     let mut others = frames.clone();
@@ -113,38 +114,38 @@ fn more_than_the_window_ends_the_connection() {
     assert_eq!(end_of(&others), None);
     others.push(request(most + 2, most + 2, Kind::Loan, &loan));
     assert_eq!(end_of(&others), Some(End::Breach(Breach::Window)));
-    // A farewell leaves nothing behind.
+    // A farewell requires an empty window.
     let farewell = request(2, 2, Kind::Farewell, &[]);
     assert_eq!(end_of(&[frames[0], farewell]), Some(End::Breach(Breach::Window)));
 }
 
 #[test]
-fn an_answer_is_taken_once_and_only_for_what_was_asked() {
+fn duplicate_answer_ends_the_connection() {
     with_server(|server| {
         let (mut raw, session) = member(server);
         server.request(session, &revoke()).unwrap();
-        let asked = tell_server(server, STREAM, &[]);
+        let asked = feed_server(server, STREAM, &[]);
         let body = raw.open(&asked);
         let message = Frame::parse(&body).unwrap().message.unwrap();
         let answer = |seq| {
             let part = Part::Answer(None);
             Frame { ack: 1, message: Some(Message { seq, part, payload: &[], ..message }) }
         };
-        tell_server(server, STREAM, &raw.frame(&answer(1)));
+        feed_server(server, STREAM, &raw.frame(&answer(1)));
         assert!(matches!(server.head(session), Some(Incoming::Answer(_, Outcome::Done(_)))));
         let ticket = server.take(NOW, session).unwrap();
         server.recorded(session, ticket);
-        tell_server(server, STREAM, &raw.frame(&answer(2)));
+        feed_server(server, STREAM, &raw.frame(&answer(2)));
         assert_eq!(server.head(session), None);
         assert_eq!(server.poll_close().unwrap().1, End::Breach(Breach::Unasked));
     });
 }
 
 #[test]
-fn a_server_that_answers_what_was_not_sent_is_not_believed() {
+fn client_rejects_answer_to_unsent_request() {
     with_client(|client| {
         let mut raw = Raw::server(client, &cluster(), STREAM, TERM, &first_admission());
-        // Kept, but not on this connection yet.
+        // The request is queued but not yet sent on this connection.
         client.request(&ClientRequest::LockAsk(LockRecord::new_zeroed())).unwrap();
         let part = Part::Answer(Some(ErrorCode::Busy));
         let message = Message { seq: 1, request: 1, kind: Kind::LockAsk, part, payload: &[] };
@@ -165,10 +166,10 @@ fn a_body_that_is_too_large_is_refused_by_its_length() {
         bytes
     };
     let end = |server: &mut ServerSessions<'_>, body_bytes| {
-        tell_server(server, STREAM, &header(body_bytes));
+        feed_server(server, STREAM, &header(body_bytes));
         server.poll_close().map(|(_, end)| end)
     };
-    // A stranger may send a greeting, a member a frame.
+    // The limit is the greeting size before admission, and the frame size afterwards.
     with_server(|server| {
         server.accept(NOW, STREAM, [0; 16]).unwrap();
         assert_eq!(
@@ -189,11 +190,11 @@ fn a_body_that_is_too_large_is_refused_by_its_length() {
 }
 
 #[test]
-fn a_server_that_does_not_take_stops_reading() {
+fn untaken_message_applies_backpressure_without_timeout() {
     with_server(|server| {
         let (mut raw, session) = member(server);
         let frame = raw.frame(&request(1, 1, Kind::Statfs, &[]));
-        tell_server(server, STREAM, &frame);
+        feed_server(server, STREAM, &frame);
         let mut idle = 0;
         while !server.recv_space(STREAM).is_empty() {
             idle += 1;
@@ -205,7 +206,7 @@ fn a_server_that_does_not_take_stops_reading() {
         }
         assert!(idle > 100);
         assert_eq!(server.head(session), Some(Incoming::Request(ClientRequest::Statfs)));
-        // However long it takes, this is no silence.
+        // The idle timeout does not run while a message waits for the owner.
         for seconds in 1..60 {
             server.step(NOW.plus(core::time::Duration::from_secs(seconds)));
         }
@@ -220,7 +221,7 @@ fn a_server_that_does_not_take_stops_reading() {
 }
 
 #[test]
-fn who_lives_and_takes_nothing_is_not_heard() {
+fn keepalives_without_progress_do_not_advance_last_seen() {
     with_server(|server| {
         let (mut raw, session) = member(server);
         let mut now = NOW;
@@ -247,13 +248,13 @@ fn who_lives_and_takes_nothing_is_not_heard() {
 }
 
 #[test]
-fn a_damaged_length_costs_one_silence_and_no_more() {
+fn corrupt_length_ends_connection_after_one_idle_timeout() {
     with_server(|server| {
         let (mut raw, session) = member(server);
         let mut record = raw.frame(&request(1, 1, Kind::Statfs, &[]));
-        // The length claims 4 KiB more than there will be.
+        // The corrupt length is 4 KiB too large.
         record[5] ^= 0x10;
-        tell_server(server, STREAM, &record);
+        feed_server(server, STREAM, &record);
         let mut now = NOW;
         while server.is_up(session) {
             now = now.plus(Timing::DEFAULT.keepalive);
@@ -284,9 +285,9 @@ fn arbitrary_message() -> impl Strategy<Value = (u64, u64, u64, u16, u8, u8, Vec
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
-    /// A stranger's bytes never get past the greeting.
+    /// Arbitrary bytes from an unauthenticated peer never complete the greeting.
     #[test]
-    fn a_strangers_bytes_open_nothing(
+    fn arbitrary_unauthenticated_bytes_open_no_session(
         chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..200), 1..10),
         proper in any::<bool>(),
     ) {
@@ -295,7 +296,7 @@ proptest! {
             let mut raw = Raw::new();
             for chunk in &chunks {
                 let bytes = if proper { raw.seal(chunk) } else { chunk.clone() };
-                tell_server(server, STREAM, &bytes);
+                feed_server(server, STREAM, &bytes);
                 assert_eq!(server.poll_event(), None);
             }
             assert_eq!(server.sessions().count(), 0);
@@ -305,15 +306,15 @@ proptest! {
             let mut raw = Raw::new();
             for chunk in &chunks {
                 let bytes = if proper { raw.seal(chunk) } else { chunk.clone() };
-                tell_client(client, STREAM, &bytes);
+                feed_client(client, STREAM, &bytes);
                 assert_eq!(client.poll_event(), None);
             }
         });
     }
 
-    /// A member's frames, whatever is in them, are messages in order or the end of the connection.
+    /// Arbitrary frames from an admitted peer either yield messages in order or end the connection.
     #[test]
-    fn a_members_frames_are_messages_or_the_end(
+    fn arbitrary_frames_yield_messages_or_end_the_connection(
         frames in prop::collection::vec(arbitrary_message(), 1..20),
         answer in any::<bool>(),
     ) {
@@ -335,7 +336,7 @@ proptest! {
             server.request(session, &revoke()).unwrap();
             let mut taken = 0;
             for record in sealed(&mut raw) {
-                tell_server(server, STREAM, &record);
+                feed_server(server, STREAM, &record);
                 while let Some(event) = server.poll_event() {
                     assert!(!matches!(event, ServerSessionsEvent::Greeted(_, _)));
                 }
@@ -354,7 +355,7 @@ proptest! {
             let mut raw = Raw::server(client, &cluster(), STREAM, TERM, &first_admission());
             client.request(&ClientRequest::Root).unwrap();
             for record in sealed(&mut raw) {
-                tell_client(client, STREAM, &record);
+                feed_client(client, STREAM, &record);
                 while let Some(event) = client.poll_event() {
                     use ClientSessionEvent::{Message, Up};
                     assert!(matches!(event, Up { .. } | Message));

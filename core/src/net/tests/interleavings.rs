@@ -1,4 +1,4 @@
-//! Everything that can happen to two endpoints, in any order.
+//! Property tests of arbitrary interleavings of events at two endpoints.
 
 use super::std;
 use super::std::collections::BTreeMap;
@@ -21,8 +21,8 @@ enum Op {
     ServerSends(usize, usize),
     ClientReceives(usize),
     Tick(u64),
-    ClientAsks(Kind),
-    ServerAsks(usize, Kind),
+    ClientRequests(Kind),
+    ServerRequests(usize, Kind),
     ClientTakes,
     ServerTakes(usize),
     ClientFinishes(usize),
@@ -46,8 +46,8 @@ fn op() -> impl Strategy<Value = Op> {
         8 => (wire.clone(), count.clone()).prop_map(|(wire, count)| Op::ServerSends(wire, count)),
         8 => count.prop_map(Op::ClientReceives),
         2 => (0..3000u64).prop_map(Op::Tick),
-        8 => client_kind.prop_map(Op::ClientAsks),
-        6 => (0..SERVERS, server_kind).prop_map(|(server, kind)| Op::ServerAsks(server, kind)),
+        8 => client_kind.prop_map(Op::ClientRequests),
+        6 => (0..SERVERS, server_kind).prop_map(|(server, kind)| Op::ServerRequests(server, kind)),
         6 => Just(Op::ClientTakes),
         6 => (0..SERVERS).prop_map(Op::ServerTakes),
         6 => (0..4usize).prop_map(Op::ClientFinishes),
@@ -68,8 +68,8 @@ fn apply(world: &mut World<'_>, op: &Op) {
         Op::ServerSends(wire, count) => world.server_sends(wire, count),
         Op::ClientReceives(count) => world.client_receives(count),
         Op::Tick(ms) => world.tick(Duration::from_millis(ms)),
-        Op::ClientAsks(kind) => world.client_asks(kind),
-        Op::ServerAsks(server, kind) => world.server_asks(server.min(world.leader), kind),
+        Op::ClientRequests(kind) => world.client_requests(kind),
+        Op::ServerRequests(server, kind) => world.server_requests(server.min(world.leader), kind),
         Op::ClientTakes => world.client_takes(),
         Op::ServerTakes(server) => world.server_takes(server.min(world.leader)),
         Op::ClientFinishes(which) => world.client_finishes(which),
@@ -93,7 +93,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: trials(1000), ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_each_request_is_answered_once(
+    fn each_request_is_answered_once_in_any_interleaving(
         ops in prop::collection::vec(op(), 1..500),
         extents in 0..=FREED_MAX,
     ) {
@@ -107,9 +107,9 @@ proptest! {
     }
 }
 
-/// A test that reaches nothing proves nothing: what a fixed sample of the same operations does.
+/// Coverage check: a fixed sample of the same operations must reach each case of interest.
 #[test]
-fn the_operations_reach_what_they_are_for() {
+fn generated_operations_cover_the_failure_cases() {
     let mut runner = TestRunner::deterministic();
     let mut reached: BTreeMap<String, u32> = BTreeMap::new();
     for _ in 0..600 {

@@ -1,6 +1,6 @@
-//! Knocks, and whatever may answer them.
+//! Tests of reachability probes and of invalid responses to them.
 
-use super::raw::{NOW, hear_server, tell_server};
+use super::raw::{NOW, drain_server, feed_server};
 use super::std::vec::Vec;
 use super::world::{carve_server, cluster, with_arena};
 use crate::arena::Arena;
@@ -23,7 +23,7 @@ fn config() -> KnockConfig {
     }
 }
 
-/// Somebody who knocks, and a server that leads nobody.
+/// Runs `run` with a prober and a server that is not the leader.
 fn with_both(server: Cluster, run: impl FnOnce(&mut Knock<'_>, &mut ServerSessions<'_>)) {
     let mut measure = Arena::measuring();
     carve_server(&mut measure, server);
@@ -35,8 +35,8 @@ fn with_both(server: Cluster, run: impl FnOnce(&mut Knock<'_>, &mut ServerSessio
     });
 }
 
-/// Gives bytes to the one who knocks, and takes what it has to say.
-fn tell(knock: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
+/// Feeds `bytes` to the prober and returns its output.
+fn feed(knock: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let space = knock.recv_space(STREAM);
@@ -48,35 +48,35 @@ fn tell(knock: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
         knock.received(NOW, STREAM, count);
         rest = &rest[count..];
     }
-    let said = knock.send_bytes(STREAM).to_vec();
-    knock.sent(STREAM, said.len());
-    said
+    let output = knock.send_bytes(STREAM).to_vec();
+    knock.sent(STREAM, output.len());
+    output
 }
 
-/// Knocks, until nobody has anything more to say; what was heard at the server.
-fn knock_at(knock: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
+/// Runs a probe until both sides are idle. Returns the greeting that the server received.
+fn run_probe(knock: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
     server.accept(NOW, STREAM, [2; 16]).unwrap();
     knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-    let mut said = tell(knock, &[]);
-    let mut heard = None;
-    while !said.is_empty() {
-        let mut answered = tell_server(server, STREAM, &said);
+    let mut output = feed(knock, &[]);
+    let mut received = None;
+    while !output.is_empty() {
+        let mut answered = feed_server(server, STREAM, &output);
         if let Some(ServerSessionsEvent::Greeted(stream, greeting)) = server.poll_event() {
             server.answer_knock(NOW, stream);
-            answered.extend(hear_server(server, STREAM));
-            heard = Some(greeting);
+            answered.extend(drain_server(server, STREAM));
+            received = Some(greeting);
         }
-        said = tell(knock, &answered);
+        output = feed(knock, &answered);
     }
-    heard
+    received
 }
 
 #[test]
-fn a_knock_is_heard_by_a_server_that_does_not_lead() {
+fn probe_is_answered_by_server_that_does_not_lead() {
     with_both(cluster(), |knock, server| {
         for _ in 0..3 {
-            let heard = knock_at(knock, server).unwrap();
-            assert_eq!((heard.role, heard.nonce), (Role::Knock, [6; 16]));
+            let received = run_probe(knock, server).unwrap();
+            assert_eq!((received.role, received.nonce), (Role::Knock, [6; 16]));
             assert_eq!(knock.poll_close(), Some((STREAM, End::Knocked)));
             assert!(knock.is_idle());
             server.closed(STREAM);
@@ -86,16 +86,16 @@ fn a_knock_is_heard_by_a_server_that_does_not_lead() {
 }
 
 #[test]
-fn nobody_is_heard_without_the_key() {
+fn probe_with_wrong_key_is_refused() {
     with_both(Cluster { key: ClusterKey([8; 32]), ..cluster() }, |knock, server| {
-        assert_eq!(knock_at(knock, server), None);
+        assert_eq!(run_probe(knock, server), None);
         let end = End::Refused { error: ErrorCode::BadMac, proven: false };
         assert_eq!(knock.poll_close(), Some((STREAM, end)));
     });
 }
 
 #[test]
-fn a_knock_ends_with_its_connection_and_when_nobody_answers() {
+fn probe_ends_on_close_or_timeout() {
     with_both(cluster(), |knock, _| {
         knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
         knock.closed(StreamId(2));
@@ -112,21 +112,21 @@ fn a_knock_ends_with_its_connection_and_when_nobody_answers() {
 }
 
 #[test]
-fn whatever_comes_back_ends_it_at_most() {
+fn corrupt_challenge_never_completes_probe() {
     with_both(cluster(), |knock, server| {
         server.accept(NOW, STREAM, [2; 16]).unwrap();
         knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-        let hello = tell(knock, &[]);
-        let challenge = tell_server(server, STREAM, &hello);
+        let hello = feed(knock, &[]);
+        let challenge = feed_server(server, STREAM, &hello);
         for at in 0..challenge.len() {
             knock.disconnect();
             knock.poll_close();
             knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
             let mut broken = challenge.clone();
             broken[at] ^= 1 << (at % 8);
-            // More than there is room for, too.
+            // Also send more bytes than the buffer holds.
             broken.extend(challenge.iter().cycle().take(1000));
-            tell(knock, &broken);
+            feed(knock, &broken);
             assert!(knock.poll_close().is_none_or(|(_, end)| end != End::Knocked));
         }
     });

@@ -1,4 +1,4 @@
-//! Peers that know the key and the rules, and need not keep to them.
+//! Test peers that can authenticate but are free to violate the protocol.
 
 use super::std::vec;
 use super::std::vec::Vec;
@@ -14,8 +14,8 @@ use zerocopy::IntoBytes;
 
 pub(super) const NOW: Instant = Instant(1_000_000);
 
-/// Gives bytes to a server, and takes what it has to say.
-pub(super) fn tell_server(
+/// Feeds `bytes` to a server and returns its output.
+pub(super) fn feed_server(
     server: &mut ServerSessions<'_>,
     stream: StreamId,
     bytes: &[u8],
@@ -31,18 +31,18 @@ pub(super) fn tell_server(
         server.received(NOW, stream, count);
         rest = &rest[count..];
     }
-    hear_server(server, stream)
+    drain_server(server, stream)
 }
 
-pub(super) fn hear_server(server: &mut ServerSessions<'_>, stream: StreamId) -> Vec<u8> {
+pub(super) fn drain_server(server: &mut ServerSessions<'_>, stream: StreamId) -> Vec<u8> {
     server.step(NOW);
-    let said = server.send_bytes(stream).to_vec();
-    server.sent(stream, said.len());
-    said
+    let output = server.send_bytes(stream).to_vec();
+    server.sent(stream, output.len());
+    output
 }
 
-/// Gives bytes to a client, and takes what it has to say.
-pub(super) fn tell_client(
+/// Feeds `bytes` to a client and returns its output.
+pub(super) fn feed_client(
     client: &mut ClientSession<'_>,
     stream: StreamId,
     bytes: &[u8],
@@ -58,17 +58,17 @@ pub(super) fn tell_client(
         client.received(NOW, stream, count);
         rest = &rest[count..];
     }
-    hear_client(client, stream)
+    drain_client(client, stream)
 }
 
-pub(super) fn hear_client(client: &mut ClientSession<'_>, stream: StreamId) -> Vec<u8> {
+pub(super) fn drain_client(client: &mut ClientSession<'_>, stream: StreamId) -> Vec<u8> {
     client.step(NOW);
-    let said = client.send_bytes(stream).to_vec();
-    client.sent(stream, said.len());
-    said
+    let output = client.send_bytes(stream).to_vec();
+    client.sent(stream, output.len());
+    output
 }
 
-/// A greeting as a new mount would send it.
+/// Returns the greeting of a new mount.
 pub(super) fn first_greeting() -> Greeting {
     Greeting {
         role: Role::Mount,
@@ -84,7 +84,7 @@ pub(super) fn first_greeting() -> Greeting {
     }
 }
 
-/// One end of a connection that seals what it likes.
+/// One end of a connection that can seal arbitrary records.
 pub(super) struct Raw {
     outgoing: Channel,
     incoming: Channel,
@@ -108,7 +108,7 @@ impl Raw {
         self.seal(&body)
     }
 
-    /// The body of the one record that `bytes` are.
+    /// Returns the body of `bytes`, which must be exactly one record.
     pub(super) fn open(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
         let body_bytes = self.incoming.open(&mut bytes, BODY_BYTES_MAX).unwrap().unwrap();
@@ -116,7 +116,7 @@ impl Raw {
         bytes[OVERHEAD_BYTES..].to_vec()
     }
 
-    /// A client that a server has welcomed.
+    /// Acts as a client and completes the greeting with `server`.
     pub(super) fn client(
         server: &mut ServerSessions<'_>,
         cluster: &Cluster,
@@ -126,19 +126,19 @@ impl Raw {
         let mut raw = Raw::new();
         assert_eq!(server.accept(NOW, stream, [2; 16]), Ok(None));
         let (mut asker, hello) = Asker::ask(cluster, greeting, [3; 16]);
-        let challenge = tell_server(server, stream, &raw.seal(hello.as_bytes()));
+        let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
         let proof = asker.on_challenge(cluster, &raw.open(&challenge)).unwrap();
-        tell_server(server, stream, &raw.seal(proof.as_bytes()));
+        feed_server(server, stream, &raw.seal(proof.as_bytes()));
         assert!(matches!(server.poll_event(), Some(ServerSessionsEvent::Greeted(_, _))));
         server.admit(NOW, stream, ClientId(9)).unwrap();
-        let welcome = hear_server(server, stream);
+        let welcome = drain_server(server, stream);
         let admitted = asker.on_welcome(cluster, &raw.open(&welcome)).unwrap();
         raw.outgoing.rekey(admitted.seeds.to_server);
         raw.incoming.rekey(admitted.seeds.to_client);
         raw
     }
 
-    /// A server that has answered a client's hello: it says what it likes in the welcome.
+    /// Acts as a server and completes the greeting with `client`, sending an arbitrary welcome.
     pub(super) fn server(
         client: &mut ClientSession<'_>,
         cluster: &Cluster,
@@ -148,24 +148,24 @@ impl Raw {
     ) -> Raw {
         let mut raw = Raw::new();
         client.connect(NOW, stream, [4; 16]);
-        let hello = hear_client(client, stream);
+        let hello = drain_client(client, stream);
         let (challenge, answerer) =
             Answerer::on_hello(cluster, [5; 16], &raw.open(&hello)).unwrap();
-        let proof = tell_client(client, stream, &raw.seal(challenge.as_bytes()));
+        let proof = feed_client(client, stream, &raw.seal(challenge.as_bytes()));
         let mut answerer = answerer.unwrap();
         let proven = answerer.on_proof(cluster, &raw.open(&proof)).unwrap();
         assert_eq!(proven, cluster.key == KEY);
         let (welcome, seeds) = answerer.welcome(cluster, term, Ok(admission));
         let welcome = raw.seal(welcome.as_bytes());
-        // What the client says next is under the seeds.
+        // The client's next records use the seeds.
         raw.outgoing.rekey(seeds.to_client);
         raw.incoming.rekey(seeds.to_server);
-        tell_client(client, stream, &welcome);
+        feed_client(client, stream, &welcome);
         raw
     }
 }
 
-/// A welcome for a client of no history.
+/// Returns the admission of a new client.
 pub(super) fn first_admission() -> Admission {
     Admission { client: ClientId(9), received: 0, fresh: true, requests_max: WINDOWS.asks_max }
 }

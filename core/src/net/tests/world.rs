@@ -1,5 +1,5 @@
-//! One client, some servers that lead one after the other, and the byte queues between them, with
-//! a model of what each owner must see.
+//! A test harness: one client, several servers that lead in turn, the byte queues between them, and
+//! a model of the messages that each owner must see.
 
 use super::std::collections::{BTreeMap, VecDeque};
 use crate::arena::Arena;
@@ -52,7 +52,7 @@ pub(super) fn client_config(cluster: Cluster, nonce: u8) -> ClientSessionConfig 
     }
 }
 
-/// Memory for one call of `run`, exactly as much as `carve` measured.
+/// Calls `run` with an arena of exactly `bytes`, the size that `carve` measured.
 pub(super) fn with_arena<T>(bytes: usize, run: impl FnOnce(&mut Arena<'_>) -> T) -> T {
     let align = crate::arena::REGION_ALIGN;
     let mut region = vec![MaybeUninit::uninit(); bytes + align];
@@ -73,14 +73,14 @@ pub(super) fn carve_client<'m>(
     ClientSession::carve(arena, &limits, config).unwrap()
 }
 
-/// Runs a test in a world of its own.
+/// Runs a test in a new world.
 pub(super) fn with_world<T>(run: impl FnOnce(&mut World<'_>) -> T) -> T {
     let mut measure = Arena::measuring();
     World::carve(&mut measure);
     with_arena(measure.bytes_used(), |arena| run(&mut World::carve(arena)))
 }
 
-/// A connection, with what is on its way.
+/// A connection and its bytes in flight.
 pub(super) struct Wire {
     pub(super) server: usize,
     stream: StreamId,
@@ -90,27 +90,27 @@ pub(super) struct Wire {
     server_open: bool,
 }
 
-/// A message that an owner took and is not done with.
+/// A message that an owner has taken but not finished.
 struct Pending {
     server: usize,
     session: Option<SessionId>,
     ticket: Ticket,
-    /// None for answers, which only want to be recorded.
+    /// `None` for answers, which only need to be recorded.
     serial: Option<u64>,
 }
 
-/// What a server's owner has seen.
+/// The model of a server's owner.
 #[derive(Default)]
 struct ServerModel {
     session: Option<SessionId>,
     /// Serials of the requests taken, in order.
     taken: Vec<u64>,
-    /// Serials of own requests: whether the answer was taken.
+    /// For each own request, by serial: true if the answer was taken.
     asked: Vec<bool>,
-    /// Names of own requests.
+    /// Maps the id of each own request to its serial.
     names: BTreeMap<u64, u64>,
-    /// How many of them the client has taken.
-    heard: u64,
+    /// Number of own requests that the client has taken.
+    taken_by_client: u64,
 }
 
 pub(super) struct World<'m> {
@@ -119,42 +119,42 @@ pub(super) struct World<'m> {
     pub(super) servers: Vec<ServerSessions<'m>>,
     models: Vec<ServerModel>,
     pub(super) wires: Vec<Wire>,
-    /// Servers up to this one have been started; the last of them leads.
+    /// Index of the current leader. All servers up to it have been started.
     pub(super) leader: usize,
-    /// Serials of the client's requests: whether the answer was taken, or will not come.
+    /// For each client request, by serial: true if the answer was taken or will never come.
     pub(super) asked: Vec<bool>,
     names: BTreeMap<u64, u64>,
-    /// Serials of those that belong to one term, are not answered, and can be.
+    /// Serials of the single-term requests that are unanswered and can still be answered.
     of_one_term: Vec<u64>,
-    /// Serials of those that were dropped, and the first server that must not see them.
+    /// Maps the serial of each dropped request to the first server that must not see it.
     dropped: BTreeMap<u64, usize>,
     client_pending: Vec<Pending>,
     server_pending: Vec<Pending>,
     transactions: u64,
-    /// How many extents a transaction frees.
+    /// Number of extents that a transaction frees.
     pub(super) extents: usize,
     streams: u64,
-    /// Why connections ended, at the client.
+    /// The reasons why connections ended at the client.
     pub(super) ends: Vec<End>,
     pub(super) server_ends: Vec<End>,
-    /// Bytes delivered so far, up and down, and where to cut.
+    /// Bytes delivered so far, up and down. `cut_at` is the count at which to cut the connection.
     pub(super) delivered: [usize; 2],
     pub(super) cut_at: [Option<usize>; 2],
-    /// After a cut, go to the next server.
-    pub(super) move_on: bool,
+    /// If true, the next server takes over after a cut.
+    pub(super) fail_over_on_cut: bool,
     pub(super) evicted: bool,
     pub(super) resumed: u32,
     pub(super) renewed: u32,
 }
 
-/// What a server or, as server 0, the client says about a lock.
+/// Returns a lock record from `server`. The client uses server number 0.
 fn lock(server: usize, serial: u64) -> LockRecord {
     let name = Key { first: server as u64, ..Key::MIN }.into();
     LockRecord { kind: 4, name, generation: serial.into(), ..LockRecord::new_zeroed() }
 }
 
-/// Whatever happens to bytes, two nodes that keep the rules never see them broken.
-fn assert_honest(end: End) {
+/// Two correct nodes never report a protocol violation, whatever happens to the bytes in transit.
+fn assert_no_violation(end: End) {
     assert!(!matches!(end, End::Breach(_) | End::Malformed(_)), "{end:?}");
 }
 
@@ -183,14 +183,14 @@ impl<'m> World<'m> {
             server_ends: Vec::new(),
             delivered: [0, 0],
             cut_at: [None, None],
-            move_on: false,
+            fail_over_on_cut: false,
             evicted: false,
             resumed: 0,
             renewed: 0,
         }
     }
 
-    /// Another server leads from now on; the one before doesn't know.
+    /// Makes the next server the leader, without notifying the previous one.
     pub(super) fn next_server(&mut self) {
         if self.leader + 1 < SERVERS {
             self.leader += 1;
@@ -225,7 +225,8 @@ impl<'m> World<'m> {
         self.step();
     }
 
-    /// Ends a connection, and loses what was on its way. The server may not notice.
+    /// Cuts a connection and drops its bytes in flight. The server notices only if `server_notices`
+    /// is set.
     pub(super) fn cut(&mut self, wire: usize, server_notices: bool) {
         let Some(wire) = self.wires.get_mut(wire) else {
             return;
@@ -305,20 +306,20 @@ impl<'m> World<'m> {
         if self.cut_at[direction] == Some(self.delivered[direction]) {
             self.cut_at[direction] = None;
             self.cut(wire, true);
-            if self.move_on {
+            if self.fail_over_on_cut {
                 self.next_server();
             }
         }
     }
 
-    /// Time passes, and what is due is done.
+    /// Advances the time and runs all due work.
     pub(super) fn tick(&mut self, after: Duration) {
         self.now = self.now.plus(after);
         self.step();
     }
 
-    /// The client asks for the next serial, by lock or by transaction.
-    pub(super) fn client_asks(&mut self, kind: Kind) {
+    /// Sends a client request of `kind`, a lock request or a transaction, with the next serial.
+    pub(super) fn client_requests(&mut self, kind: Kind) {
         let serial = self.asked.len() as u64;
         let extent = PoolPartRecord::new(PoolPart { pool: Pool::Data, start: serial, count: 1 });
         let freed = vec![extent; self.extents];
@@ -347,13 +348,13 @@ impl<'m> World<'m> {
                 }
             }
             Err(NotSent::Full | NotSent::Leaving) => {}
-            Err(NotSent::NotConnected) => panic!("a client's session is always there"),
+            Err(NotSent::NotConnected) => panic!("a client always has a session"),
         }
         self.step();
     }
 
-    /// A server asks its client for the next serial.
-    pub(super) fn server_asks(&mut self, server: usize, kind: Kind) {
+    /// Sends a server request with the next serial.
+    pub(super) fn server_requests(&mut self, server: usize, kind: Kind) {
         let model = &mut self.models[server];
         let Some(session) = model.session else {
             return;
@@ -385,11 +386,15 @@ impl<'m> World<'m> {
                 let (name, serial) = match request {
                     ServerRequest::LockTell(tell) => (tell.lock.name, tell.lock.generation.get()),
                     ServerRequest::Recover(from) => (from, from.second.get()),
-                    other => panic!("never asked: {other:?}"),
+                    other => panic!("unexpected request: {other:?}"),
                 };
-                assert_eq!(name.first.get() as usize, server, "only the greeted server is heard");
-                assert_eq!(serial, self.models[server].heard, "in order, once");
-                self.models[server].heard += 1;
+                assert_eq!(
+                    name.first.get() as usize,
+                    server,
+                    "messages come only from the greeted server"
+                );
+                assert_eq!(serial, self.models[server].taken_by_client, "in order, once");
+                self.models[server].taken_by_client += 1;
                 Some(serial)
             }
             Some(Incoming::Answer(name, outcome)) => {
@@ -425,7 +430,7 @@ impl<'m> World<'m> {
                     ClientRequest::LockAsk(lock) => {
                         let serial = lock.generation.get();
                         let dropped = self.dropped.get(&serial).is_some_and(|at| *at <= server);
-                        assert!(!dropped, "of an older term");
+                        assert!(!dropped, "a request of an older term was resent");
                         serial
                     }
                     ClientRequest::Transaction(transaction) => {
@@ -465,7 +470,7 @@ impl<'m> World<'m> {
         self.step();
     }
 
-    /// The client's owner is done with one of the messages it took.
+    /// The client's owner finishes one of the messages it has taken.
     pub(super) fn client_finishes(&mut self, which: usize) {
         if self.client_pending.is_empty() {
             return;
@@ -488,7 +493,7 @@ impl<'m> World<'m> {
         self.step();
     }
 
-    /// A server's owner is done with one of the messages it took, or has at least recorded it.
+    /// A server's owner finishes one of the messages it has taken, or only records it.
     pub(super) fn server_finishes(&mut self, which: usize, only_recorded: bool) {
         if self.server_pending.is_empty() {
             return;
@@ -524,9 +529,9 @@ impl<'m> World<'m> {
         Term::new(server as u64 + 1, 0)
     }
 
-    /// All nodes work, and the drivers see to connections that are over.
+    /// Steps all nodes and closes the connections that have ended.
     pub(super) fn step(&mut self) {
-        // A full window of either side, and one of each kind of its own, as carved.
+        // The carved capacity: both shared windows, plus one for each kind with its own window.
         let kept_max = usize::from(WINDOWS.asks_max + WINDOWS.answers_max) + 5;
         assert!(self.client.kept() <= kept_max);
         for (server, model) in self.servers.iter().zip(&self.models) {
@@ -547,7 +552,7 @@ impl<'m> World<'m> {
             }
         }
         if let Some((stream, end)) = self.client.poll_close() {
-            assert_honest(end);
+            assert_no_violation(end);
             self.ends.push(end);
             for wire in self.wires.iter_mut().filter(|wire| wire.stream == stream) {
                 wire.client_open = false;
@@ -559,7 +564,7 @@ impl<'m> World<'m> {
         }
     }
 
-    /// What belongs to a term before this one will not be answered any more.
+    /// Marks the single-term requests from before `term` as never to be answered.
     fn drop_older(&mut self, term: Term) {
         let server = (0..SERVERS).find(|server| self.servers_term(*server) == term).unwrap();
         for serial in self.of_one_term.drain(..) {
@@ -582,7 +587,7 @@ impl<'m> World<'m> {
         }
         self.servers[server].step(self.now);
         while let Some((stream, end)) = self.servers[server].poll_close() {
-            assert_honest(end);
+            assert_no_violation(end);
             self.server_ends.push(end);
             for wire in self.wires.iter_mut().filter(|wire| wire.stream == stream) {
                 wire.server_open = false;
@@ -604,7 +609,7 @@ impl<'m> World<'m> {
         }
     }
 
-    /// Everything flows freely, one round.
+    /// Runs one round of unrestricted delivery and processing.
     pub(super) fn flow(&mut self) {
         if self.client.is_idle() {
             self.connect(self.leader);
@@ -624,12 +629,12 @@ impl<'m> World<'m> {
         self.client_finishes(0);
     }
 
-    /// Forgets connections that nobody has any more.
+    /// Removes the connections that both ends have closed.
     pub(super) fn sweep(&mut self) {
         self.wires.retain(|wire| wire.client_open || wire.server_open);
     }
 
-    /// Everything flows freely until all is answered, within a bound.
+    /// Runs without faults until all requests are answered. Panics after a fixed number of rounds.
     pub(super) fn settle(&mut self) {
         for _ in 0..4000 {
             let leader = self.leader;
@@ -646,7 +651,7 @@ impl<'m> World<'m> {
         }
         panic!(
             "stuck: {:?} {:?} {:?} at {}",
-            self.asked, self.ends, self.server_ends, self.models[self.leader].heard
+            self.asked, self.ends, self.server_ends, self.models[self.leader].taken_by_client
         );
     }
 
