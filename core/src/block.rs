@@ -1,63 +1,67 @@
-//! The block cache: a fixed number of frames that hold verified blocks, those of the open commit
-//! among them.
+//! The block cache: a fixed pool of frames that hold verified blocks, including the dirty blocks of
+//! the open commit.
 //!
 //! ```text
 //!                  get                  completion, verified             last pin dropped
 //!   Free (idle) --------->  Reading  -------------------------> Clean ---------------------> Clean
 //!     ^   ^                    |  \                             |  ^                        (idle)
-//!     |   |      failed, or    |   \ not wanted any more        |  | written                  |
-//!     |   +--- it failed ------+    +-> Doomed --> Free   dirty |  |                     get  |
+//!     |   |   I/O error or     |   \ no longer needed           |  | written                  |
+//!     |   +--- corruption -----+    +-> Doomed --> Free   dirty |  |                     get  |
 //!     |                                                         v  |                          v
 //!     +------------------- discard ------------------------- Dirty -- seal --> Writing      Clean
 //! ```
 //!
 //! # Invariants
 //!
-//! * A frame's buffer is with the device exactly while its request is, and nobody looks at it then.
-//! * A block is verified once, when it has been read; what a frame holds afterwards is trusted.
-//! * At most one frame stands for an address. A frame whose block is out of date, or was freed,
-//!   while it is pinned is an *orphan*: no `get` finds it, and its last pin frees it.
-//! * *Idle* frames (free, or clean without pins) are the only ones that are taken for another
-//!   block. The module `idle` says which goes first.
-//! * A frame that a request has asked for is pinned for it at once, also while it is being read, so
-//!   that what arrives can't be gone before the request runs.
-//! * A failed read is told to each request that waited for it, and to nobody else: not to one that
-//!   wants another version of the block, and only waited for its turn.
+//! * A frame's `buffer` is `None` exactly while its I/O is in flight, so it cannot be accessed
+//!   then.
+//! * A block is verified once, when its read completes. The frame's contents are trusted
+//!   afterwards.
+//! * At most one frame is hashed under each address. A frame whose block becomes stale or is freed
+//!   while it is pinned is an *orphan*: `get` cannot find it, and dropping its last pin frees it.
+//! * Only *idle* frames (free, or clean and unpinned) are reused for another block. The `idle`
+//!   module sets the eviction order.
+//! * A frame is pinned as soon as a request asks for it, even while it is being read, so that the
+//!   block cannot be evicted before the request runs.
+//! * A failed read is reported to each request that waited for that block, and to no other. In
+//!   particular it is not reported to a request that wants another version of the block and was
+//!   only waiting for the frame.
 //!
-//! # Why no wake-up is lost, and none is wasted
+//! # Why no wakeup is lost or wasted
 //!
-//! A request waits for one thing, and is listed with it by the same call that returns
+//! A request waits for one thing at a time, and is queued for it by the same call that returns
 //! [`Stop::Wait`].
 //!
-//! *Blocks.* The list of a frame is emptied by the completion of its transfer, which the device
-//! owes us. Only requests that want this very block are in it.
+//! *Blocks.* A frame's wait list is emptied when its I/O completes, which the device guarantees.
+//! The list holds only requests for this block.
 //!
-//! *Frames.* Requests that run short form a queue. While there is one, only its first may take a
-//! frame, so nobody overtakes. Whenever the number of idle frames grows, or the queue has another
-//! first, or the first wants less, `call_frames` checks the one condition *the first has not been
-//! called, and as many frames are idle as it wants*, and calls it. So it can't be true and stay
-//! unnoticed, and each frame that becomes idle calls at most one request. The one called takes its
-//! frame, waits for something else, or finishes: each makes another the first.
+//! *Frames.* Requests that find too few idle frames form a queue. While it is not empty, only its
+//! head may take a frame, so no request overtakes another. `wake_frame_waiter` runs whenever the
+//! number of idle frames grows, the head changes, or the head needs fewer frames. It wakes the head
+//! if *the head has not been woken yet and enough frames are idle*. That condition can therefore
+//! never hold unnoticed, and each frame that becomes idle wakes at most one request. The woken
+//! request takes its frame, waits for something else, or finishes. In each case the next request
+//! becomes the head.
 //!
-//! *Who gives way.* The request that first ran short of all that have not finished, the senior,
-//! keeps its pins and goes first. Any other that runs short drops its pins, and wants as many
-//! frames as it dropped and one more before it is called, so it does not try in vain. When the
-//! senior waits, no read is started; what is in flight ends; everybody else finishes or runs short.
-//! Then all frames but the dirty ones and the senior's are idle, and by `Limits::validate` that is
-//! one at least. So the senior finishes, the next oldest becomes senior, and so does every request
-//! in its turn.
+//! *Deadlock avoidance.* Of all unfinished requests, the one that first ran out of frames is the
+//! *senior*. It keeps its pins and goes to the head of the queue. Any other request that runs out
+//! drops its pins, and is not woken until as many frames as it dropped plus one are idle, so that
+//! it does not retry in vain. While the senior waits, no read is started, the I/O in flight
+//! completes, and every other request finishes or runs out of frames. All frames except the dirty
+//! ones and the senior's are then idle, and `Limits::validate` guarantees at least one such frame.
+//! So the senior finishes, the next oldest request becomes the senior, and every request eventually
+//! finishes.
 //!
-//! *Commits.* Requests that found the open commit too full are served in the order in which they
-//! first did. Opening a commit calls the first; when it has been served or has gone, the next is
-//! called. If it doesn't fit, nobody is called until the next commit opens. As nobody overtakes,
-//! the largest plan finds a commit of its own at last. [`Cache::is_commit_wanted`] tells the node
-//! to end the open one.
+//! *Commits.* Requests that do not fit in the open commit are served in the order of their first
+//! failure. Opening a commit wakes the first. When it has been served or released, the next is
+//! woken. If a request does not fit, no other is woken until the next commit opens. Because no
+//! request overtakes another, even the largest plan eventually gets an empty commit.
+//! [`Cache::is_commit_wanted`] tells the node to close the open commit.
 //!
-//! A request that waits for anything else must [`release`](Cache::release) first, which also calls
-//! whoever is next.
+//! A request must call [`release`](Cache::release) before it waits for anything outside the cache.
+//! That also wakes the next waiter.
 //!
-//! What this module deliberately doesn't know: what a block means beyond its own bytes, when a
-//! commit begins and ends, and what a request is.
+//! The cache checks each block in isolation. The node decides when commits open and close.
 
 mod commit;
 mod idle;
@@ -81,36 +85,36 @@ use crate::list::{Link, Linked, List};
 use commit::Commit;
 use idle::Idle;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
-use wait::{Place, Waiters};
+use wait::{Waiters, WaitingFor};
 
-/// A request in the node's table, and which of those that used the place one after the other.
+/// Identifies a request by its index in the node's table and the generation of that entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestId {
-    /// Its place in the table; below `Limits::requests`.
+    /// Index in the table; below `Limits::requests`.
     pub index: u32,
-    /// Counts up with each request in this place.
+    /// Incremented each time the entry is reused.
     pub generation: u32,
 }
 
-/// A frame of the cache. Means something only while the frame is pinned, or in apply.
+/// Identifies a frame of the cache. Valid only while the frame is pinned, or during apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameId(pub(crate) u32);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Holds nothing. Idle.
+    /// Empty and idle.
     Free,
-    /// Its read is queued or in flight.
+    /// A read is queued or in flight.
     Reading,
-    /// As on the device. Idle when not pinned.
+    /// Matches the device. Idle when not pinned.
     Clean,
-    /// Changed by the open commit.
+    /// Modified by the open commit.
     Dirty,
-    /// Sealed; its write is queued or in flight.
+    /// Sealed; a write is queued or in flight.
     Writing,
-    /// Its transfer is queued or in flight, and what it holds is not wanted.
+    /// An I/O is queued or in flight, and the contents will be discarded.
     Doomed,
-    /// Found by nobody; free when its last pin is dropped.
+    /// Unhashed; becomes free when its last pin is dropped.
     Orphan,
 }
 
@@ -118,19 +122,19 @@ struct Frame<'m> {
     buffer: Option<&'m mut Block>,
     at: BlockRef,
     magic: Magic,
-    /// Which block of its run; 0 for a block that is of none.
+    /// Index of the block within its sorted run; 0 for other blocks.
     index: u32,
     state: State,
     pins: u32,
-    /// The plan that last counted on changing this block.
+    /// Id of the last plan that accounted for changing this block.
     plan: u64,
-    /// Which slot of which frame led that plan here.
-    home: Option<(FrameId, usize)>,
-    /// Next frame of the same bucket.
+    /// The parent frame and slot through which that plan reached this block.
+    parent: Option<(FrameId, usize)>,
+    /// Next frame in the same hash bucket.
     chain: Option<FrameId>,
-    /// In the idle frames, the dirty ones, or the queue of transfers.
+    /// Link in the idle list, the dirty list, or the I/O queue.
     link: Link,
-    /// Requests that wait for the transfer.
+    /// Requests waiting for the frame's I/O.
     waiters: List,
 }
 
@@ -144,9 +148,8 @@ impl Linked for Frame<'_> {
     }
 }
 
-/// Makes requests wait for nothing, or a cache forget what it has room for, now and then, in a way
-/// that depends only on the seed: a request that can't be run again from the top then breaks at
-/// once.
+/// Fault injection: causes spurious waits or cache evictions in a pattern that depends only on the
+/// seed. This quickly exposes a request that cannot be restarted from the top.
 #[derive(Debug, Clone, Copy)]
 pub struct Chaos {
     state: u64,
@@ -154,14 +157,14 @@ pub struct Chaos {
 }
 
 impl Chaos {
-    /// Strikes one call in `one_in`, on average.
+    /// Creates an injector that triggers on one call in `one_in`, on average.
     #[must_use]
     pub fn new(seed: u64, one_in: u32) -> Chaos {
         Chaos { state: seed | 1, one_in: one_in.max(2) }
     }
 
     pub(crate) fn strikes(&mut self) -> bool {
-        // Xorshift (Marsaglia 2003): never zero, long enough a period.
+        // Xorshift (Marsaglia 2003): never zero, and the period is long enough.
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
         self.state ^= self.state << 17;
@@ -169,7 +172,7 @@ impl Chaos {
     }
 }
 
-/// The block cache, with the open commit.
+/// The block cache and the open commit.
 pub struct Cache<'m> {
     limits: Limits,
     volume: Volume,
@@ -187,8 +190,8 @@ pub struct Cache<'m> {
 }
 
 impl<'m> Cache<'m> {
-    /// Tags of this cache's transfers are below this; a node that submits its own names them from
-    /// here on.
+    /// Upper bound (exclusive) of the cache's I/O tags. A node must use tags from this value up for
+    /// its own I/O.
     pub const TAGS: u64 = 1 << 32;
 
     /// Carves a cache for this volume. The limits must be valid.
@@ -197,7 +200,7 @@ impl<'m> Cache<'m> {
         limits: &Limits,
         volume: Volume,
     ) -> Result<Cache<'m>, ArenaFull> {
-        assert!(limits.validate().is_ok(), "the node checks its limits before");
+        assert!(limits.validate().is_ok(), "the node validates its limits first");
         let mut buffers = arena.slice(limits.frames, |_| Block::ZERO)?.iter_mut();
         let scratch = arena.one(Block::ZERO)?;
         let frames = arena.slice(limits.frames, |_| Frame {
@@ -208,7 +211,7 @@ impl<'m> Cache<'m> {
             state: State::Free,
             pins: 0,
             plan: 0,
-            home: None,
+            parent: None,
             chain: None,
             link: Link::FREE,
             waiters: List::EMPTY,
@@ -234,15 +237,15 @@ impl<'m> Cache<'m> {
         })
     }
 
-    /// Injects spurious waits from now on, or stops to.
+    /// Enables or disables the injection of spurious waits.
     pub fn inject(&mut self, chaos: Option<Chaos>) {
         self.chaos = chaos;
     }
 
-    /// Obtains a block for a request: pins its frame until the request is released.
+    /// Returns the frame that holds a block, and pins it until the request is released.
     ///
-    /// Stops with [`Wait::Block`] while the block is being transferred, with [`Wait::Frame`] while
-    /// there is no frame for it, and with the reason if it has been read in vain for this request.
+    /// Stops with [`Wait::Block`] while the block's I/O is pending, with [`Wait::Frame`] while no
+    /// frame is available, and with the error if the read that this request waited for failed.
     pub fn get(
         &mut self,
         at: BlockRef,
@@ -252,8 +255,8 @@ impl<'m> Cache<'m> {
         self.obtain(at, magic, 0, pins)
     }
 
-    /// Obtains a block of a run, as [`get`](Self::get) does. Its structure has been checked too, so
-    /// that it may be looked at with `Items::opened` and its like.
+    /// Like [`get`](Self::get), for a block of a sorted run. The block's structure has been
+    /// verified too, so it may be accessed with `Items::opened` and similar functions.
     pub fn get_run(
         &mut self,
         at: &RunBlock,
@@ -280,8 +283,8 @@ impl<'m> Cache<'m> {
         }
         if let Some(id) = self.find(blkno) {
             let frame = &self.frames[id.0 as usize];
-            let (state, wrong) = (frame.state, check(frame, at, magic, index));
-            match (state, wrong) {
+            let (state, mismatch) = (frame.state, check(frame, at, magic, index));
+            match (state, mismatch) {
                 (State::Clean | State::Dirty, None) => {
                     self.pin(id, pins);
                     return Ok(id);
@@ -290,21 +293,24 @@ impl<'m> Cache<'m> {
                     self.pin(id, pins);
                     return Err(self.wait_for(id, pins));
                 }
-                // What is in memory is of another time than the reference. The device decides.
+                // The cached block does not match the reference. Read the device to find out which
+                // is right.
                 (State::Clean, Some(_)) => self.displace(id),
-                // Two that displaced each other's reads would never see the end of one.
+                // Let the read finish. Two requests that cancelled each other's reads would
+                // livelock.
                 (State::Reading, Some(_)) => return Err(self.wait_for(id, pins)),
                 (State::Dirty | State::Writing, Some(what)) => {
                     return Err(Error::Corrupt { blkno, what }.into());
                 }
                 (State::Free | State::Doomed | State::Orphan, _) => {
-                    unreachable!("a frame that can't be found")
+                    unreachable!("an unhashed frame was found in the hash table")
                 }
             }
         }
-        // A full list gives way first: the request must not wait for a frame that it holds itself.
-        if let Some(gone) = pins.give_way() {
-            self.unpin(gone);
+        // If the pin list is full, drop a leftover first: the request must not wait for a frame
+        // that it pins itself.
+        if let Some(dropped) = pins.pop_leftover() {
+            self.unpin(dropped);
         }
         self.make_room(1, pins)?;
         let id = self.start_read(at, magic, index);
@@ -312,8 +318,8 @@ impl<'m> Cache<'m> {
         Err(self.wait_for(id, pins))
     }
 
-    /// Starts to read a block of a run that will be wanted soon, if it isn't there and nobody is
-    /// short of frames. A hint: nothing depends on it.
+    /// Prefetches a block of a sorted run, unless it is cached or frames are scarce. This is only a
+    /// hint; correctness does not depend on it.
     pub fn hint_run(&mut self, at: &RunBlock, magic: Magic) {
         let spare = self.waiters.frames.is_empty() && self.idle.len() > self.limits.pins;
         if spare && self.find(at.blkno).is_none() {
@@ -321,49 +327,49 @@ impl<'m> Cache<'m> {
         }
     }
 
-    /// Takes an idle frame, which must be there, and reads a block into it.
+    /// Takes an idle frame and queues a read into it. There must be an idle frame.
     fn start_read(&mut self, at: BlockRef, magic: Magic, index: u32) -> FrameId {
         let id = self.take_idle();
         let frame = &mut self.frames[id.0 as usize];
         (frame.at, frame.magic, frame.index) = (at, magic, index);
         frame.state = State::Reading;
-        self.enter(id);
+        self.hash_insert(id);
         self.transfers.push_back(self.frames, id.0);
         id
     }
 
-    /// The block in a frame, between transfers.
+    /// Returns the block in a frame. No I/O on the frame may be in flight.
     #[must_use]
     pub fn block(&self, id: FrameId) -> &Block {
-        self.frames[id.0 as usize].buffer.as_deref().expect("a pinned block that was obtained")
+        self.frames[id.0 as usize].buffer.as_deref().expect("a pinned block has no I/O in flight")
     }
 
-    /// The next transfer to submit. Its completion must be given to
+    /// Returns the next I/O to submit. Pass its completion to
     /// [`handle_completion`](Self::handle_completion).
     pub fn poll_transfer(&mut self) -> Option<BlockRequest<'m>> {
         let index = self.transfers.pop_front(self.frames)?;
         let frame = &mut self.frames[index as usize];
         let blkno = frame.at.blkno();
-        let buffer = frame.buffer.take().expect("lent out once");
+        let buffer = frame.buffer.take().expect("a queued frame has its buffer");
         self.in_flight += 1;
         let op = match frame.state {
             State::Reading | State::Doomed => BlockOp::Read(blkno, buffer),
             State::Writing => BlockOp::Write(blkno, buffer),
             State::Free | State::Clean | State::Dirty | State::Orphan => {
-                unreachable!("nothing to transfer")
+                unreachable!("a queued frame needs no I/O")
             }
         };
         Some(BlockRequest { tag: Tag(u64::from(index)), op })
     }
 
-    /// Takes note of a finished transfer: one whose tag is below [`TAGS`](Self::TAGS).
+    /// Handles the completion of an I/O whose tag is below [`TAGS`](Self::TAGS).
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         let id = FrameId(completion.tag.0 as u32);
         let (BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer)) = completion.op else {
             unreachable!("the cache doesn't flush")
         };
         let frame = &mut self.frames[id.0 as usize];
-        assert!(frame.buffer.is_none(), "a transfer that was not in flight");
+        assert!(frame.buffer.is_none(), "completion of an I/O that was not in flight");
         frame.buffer = Some(buffer);
         self.in_flight -= 1;
         let blkno = frame.at.blkno();
@@ -379,7 +385,7 @@ impl<'m> Cache<'m> {
                 unreachable!("no transfer in flight")
             }
         }
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
     }
 
     fn on_read(&mut self, id: FrameId, result: Result<(), Error>) {
@@ -390,14 +396,14 @@ impl<'m> Cache<'m> {
         match verdict {
             Ok(()) => self.mark_clean(id),
             Err(_) => {
-                self.leave(id);
+                self.hash_remove(id);
                 self.vacate(id);
             }
         }
         self.wake_waiters(id, verdict.err().map(|error| (at, error)));
     }
 
-    /// Checks what a frame's read has brought.
+    /// Verifies the block that was just read into a frame.
     fn verify(&self, frame: &Frame<'_>) -> Result<(), Corruption> {
         let block = frame.buffer.as_deref().expect("the transfer has ended");
         let (blkno, seq, volume) = (frame.at.blkno(), frame.at.seq(), &self.volume);
@@ -414,49 +420,49 @@ impl<'m> Cache<'m> {
         }
     }
 
-    /// A request to run again. Called until it answers `None`, after any other call.
+    /// Returns the next request to run again. Call this until it returns `None` after any other
+    /// call.
     pub fn poll_wake(&mut self) -> Option<RequestId> {
         self.waiters.poll_wake()
     }
 
-    /// Ends all that the request has and waits for. The request is over, or is about to wait for
-    /// something that is not the cache's.
+    /// Drops all of a request's pins and cancels its waits. Call this when the request has
+    /// finished, or before it waits for something outside the cache.
     pub fn release(&mut self, pins: &mut Pins<'_>) {
         self.yield_frames(pins);
         self.leave_commit(pins.request);
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
     }
 
-    /// Ends all that the request has and waits for, but not its place among those that wait for a
-    /// commit.
+    /// Drops all of a request's pins and cancels its waits, but keeps its position in the commit
+    /// queue.
     fn yield_frames(&mut self, pins: &mut Pins<'_>) {
         self.leave_wait(pins.request);
-        self.waiters.hush(pins.request);
+        self.waiters.clear_wakeup(pins.request);
         self.drop_pins(pins);
         if self.waiters.senior == Some(pins.request.index) {
-            self.waiters.elect();
+            self.waiters.choose_senior();
         }
     }
 
-    /// Drops the pins that the present run has not obtained. For jobs that have got on, and will
-    /// not ask for what was behind them again.
+    /// Drops the pins that the current attempt has not obtained. For jobs that have made progress
+    /// and will not access their earlier blocks again.
     pub fn drop_leftovers(&mut self, pins: &mut Pins<'_>) {
         while pins.len > pins.cursor {
             pins.len -= 1;
             self.unpin(pins.frames[pins.len]);
         }
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
     }
 
-    /// Transfers that the device has not given back.
+    /// Returns the number of I/Os in flight.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
         self.in_flight
     }
 
-    /// Forgets every block and the open commit, and works for this volume from now on. Every
-    /// request must have been released. Transfers in flight may complete later; what they carry is
-    /// dropped.
+    /// Discards all blocks and the open commit, and switches to `volume`. Every request must have
+    /// been released. I/Os in flight may complete later, and their data is discarded.
     pub fn reset(&mut self, volume: Volume) {
         self.volume = volume;
         self.commit = Commit::CLOSED;
@@ -474,7 +480,7 @@ impl<'m> Cache<'m> {
         }
     }
 
-    /// Pins the frame for the request, unless it already is.
+    /// Pins the frame for the request, unless the request has already pinned it.
     fn pin(&mut self, id: FrameId, pins: &mut Pins<'_>) {
         if pins.obtain(id) {
             return;
@@ -484,9 +490,9 @@ impl<'m> Cache<'m> {
         if frame.pins == 1 && frame.state == State::Clean {
             self.idle.remove(self.frames, id.0);
         }
-        if let Some(gone) = pins.add(id) {
-            self.unpin(gone);
-            self.waiters.call_frames(self.idle.len());
+        if let Some(dropped) = pins.add(id) {
+            self.unpin(dropped);
+            self.waiters.wake_frame_waiter(self.idle.len());
         }
     }
 
@@ -514,27 +520,27 @@ impl<'m> Cache<'m> {
         (pins.len, pins.cursor) = (0, 0);
     }
 
-    /// The request waits for the transfer of this frame.
+    /// Makes the request wait for this frame's I/O.
     fn wait_for(&mut self, id: FrameId, pins: &mut Pins<'_>) -> Stop {
         pins.restart();
         self.leave_wait(pins.request);
         let frame = &mut self.frames[id.0 as usize];
         let blkno = frame.at.blkno();
-        self.waiters.put(pins.request, Place::Block(id), Some(&mut frame.waiters));
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.put(pins.request, WaitingFor::Block(id), Some(&mut frame.waiters));
+        self.waiters.wake_frame_waiter(self.idle.len());
         Wait::Block(blkno).into()
     }
 
-    /// The request waits for nothing any more.
+    /// Cancels the request's current wait.
     fn leave_wait(&mut self, request: RequestId) {
-        match self.waiters.waiter(request).place {
-            Place::Nowhere => {}
-            Place::Frames(_) => self.waiters.leave_frames(request),
-            Place::Commit => self.waiters.put(request, Place::Nowhere, None),
-            Place::Block(id) => {
+        match self.waiters.waiter(request).waiting_for {
+            WaitingFor::Nothing => {}
+            WaitingFor::Frames(_) => self.waiters.leave_frames(request),
+            WaitingFor::Commit => self.waiters.put(request, WaitingFor::Nothing, None),
+            WaitingFor::Block(id) => {
                 let list = &mut self.frames[id.0 as usize].waiters;
                 list.remove(self.waiters.table, request.index);
-                self.waiters.put(request, Place::Nowhere, None);
+                self.waiters.put(request, WaitingFor::Nothing, None);
             }
         }
     }
@@ -543,8 +549,8 @@ impl<'m> Cache<'m> {
         self.waiters.wake_all(&mut self.frames[id.0 as usize].waiters, failure);
     }
 
-    /// Checks that `count` frames are idle and nobody else is to have them, or lets the request
-    /// wait for them.
+    /// Succeeds if `count` frames are idle and no other request is ahead in the queue. Otherwise
+    /// makes the request wait for them.
     fn make_room(&mut self, count: u32, pins: &mut Pins<'_>) -> Result<(), Stop> {
         let request = pins.request;
         let first = self.waiters.frames.front().is_none_or(|first| first == request.index);
@@ -553,26 +559,26 @@ impl<'m> Cache<'m> {
             return Ok(());
         }
         let held = pins.len as u32;
-        if !matches!(self.waiters.waiter(request).place, Place::Frames(_)) {
+        if !matches!(self.waiters.waiter(request).waiting_for, WaitingFor::Frames(_)) {
             self.leave_wait(request);
         }
         if self.waiters.is_senior(request) {
-            self.waiters.put(request, Place::Frames(count), None);
+            self.waiters.put(request, WaitingFor::Frames(count), None);
             self.waiters.promote(request.index);
             pins.restart();
         } else {
-            self.waiters.put(request, Place::Frames(count + held), None);
+            self.waiters.put(request, WaitingFor::Frames(count + held), None);
             self.drop_pins(pins);
         }
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
         Err(Wait::Frame.into())
     }
 
-    /// Empties the idle frame whose block is missed least. There must be one.
+    /// Evicts and returns the next idle frame in eviction order. There must be one.
     fn take_idle(&mut self) -> FrameId {
-        let id = FrameId(self.idle.pop(self.frames).expect("room was made"));
+        let id = FrameId(self.idle.pop(self.frames).expect("`make_room` ensured an idle frame"));
         match self.frames[id.0 as usize].state {
-            State::Clean => self.leave(id),
+            State::Clean => self.hash_remove(id),
             State::Free => {}
             State::Reading | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
                 unreachable!("an idle frame is free or clean")
@@ -583,7 +589,7 @@ impl<'m> Cache<'m> {
         id
     }
 
-    /// The frame's block is as on the device.
+    /// Marks the frame's block as matching the device.
     fn mark_clean(&mut self, id: FrameId) {
         let frame = &mut self.frames[id.0 as usize];
         frame.state = State::Clean;
@@ -592,7 +598,7 @@ impl<'m> Cache<'m> {
         }
     }
 
-    /// The frame, which nobody can find any more, holds nothing.
+    /// Marks an unhashed frame as empty, or as an orphan if it is still pinned.
     fn vacate(&mut self, id: FrameId) {
         let frame = &mut self.frames[id.0 as usize];
         frame.state = if frame.pins == 0 { State::Free } else { State::Orphan };
@@ -601,9 +607,10 @@ impl<'m> Cache<'m> {
         }
     }
 
-    /// Makes a clean block, or one being read, impossible to find: its address stands for another.
+    /// Unhashes a block that is clean or being read, because its address now belongs to another
+    /// block.
     fn displace(&mut self, id: FrameId) {
-        self.leave(id);
+        self.hash_remove(id);
         let frame = &mut self.frames[id.0 as usize];
         match frame.state {
             State::Reading => frame.state = State::Doomed,
@@ -614,7 +621,7 @@ impl<'m> Cache<'m> {
                 self.vacate(id);
             }
             State::Free | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
-                unreachable!("a block of the open commit, or none")
+                unreachable!("only a clean or reading frame can be displaced")
             }
         }
     }
@@ -638,14 +645,14 @@ impl<'m> Cache<'m> {
         None
     }
 
-    /// Makes the frame the one for its address.
-    fn enter(&mut self, id: FrameId) {
+    /// Inserts the frame into the hash table under its address.
+    fn hash_insert(&mut self, id: FrameId) {
         let bucket = self.bucket(self.frames[id.0 as usize].at.blkno());
         self.frames[id.0 as usize].chain = self.buckets[bucket].replace(id);
     }
 
-    /// The frame stands for its address no longer.
-    fn leave(&mut self, id: FrameId) {
+    /// Removes the frame from the hash table.
+    fn hash_remove(&mut self, id: FrameId) {
         let bucket = self.bucket(self.frames[id.0 as usize].at.blkno());
         let after = self.frames[id.0 as usize].chain.take();
         if self.buckets[bucket] == Some(id) {
@@ -660,7 +667,7 @@ impl<'m> Cache<'m> {
     }
 }
 
-/// What is wrong if this frame is taken for what the reference says.
+/// Returns the mismatch between a frame and a block reference, if there is one.
 fn check(frame: &Frame<'_>, at: BlockRef, magic: Magic, index: u32) -> Option<Corruption> {
     if frame.magic != magic {
         Some(Corruption::Kind)

@@ -1,4 +1,4 @@
-//! The open commit: which frames it has changed, what a plan needs, and writing it all.
+//! The open commit: its dirty frames, reservations for plans, and writeback.
 //!
 //! ```text
 //!            open_commit            close_commit             write_back       all written
@@ -10,14 +10,16 @@
 //!
 //! # Invariants
 //!
-//! * A block whose version is the open commit's number is changed in place. Any other block is
-//!   first given a new address, in the frame it is in, and its old one is freed.
-//! * A plan counts each clean block it may change once, however many of its updates may change it.
-//! * What a reservation grants is all there: apply takes frames and blocks without asking. A
-//!   reservation is used in the run that made it, so nothing comes between.
-//! * Ordinary plans leave the margin untouched; it is there for closing the commit.
+//! * A block whose version equals the open commit's `number` is modified in place. Any other block
+//!   first gets a new address, in the same frame, and its old address is freed.
+//! * A plan counts each clean block that it may modify once in `touches`, however many of its
+//!   updates may modify it.
+//! * Everything that a reservation grants is available, so apply takes frames and blocks without
+//!   further checks. A reservation is used in the same attempt that made it, so no other request
+//!   intervenes.
+//! * Ordinary plans never use `margin`, which is reserved for closing the commit.
 //!
-//! What this module deliberately doesn't know: what roots are, and when a commit is durable.
+//! The caller writes the root and makes the commit durable.
 
 use super::{Cache, FrameId, Pins, RequestId, Space, State};
 use crate::error::{Corruption, Error, Stop, Wait};
@@ -37,12 +39,12 @@ enum Phase {
     Writing,
 }
 
-/// What ordinary plans must leave to the end of the commit.
+/// The resources that ordinary plans must leave for closing the commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Margin {
     /// Frames that may still become dirty.
     pub dirty: u32,
-    /// Blocks that can still be taken.
+    /// Blocks that can still be allocated.
     pub blocks: u64,
     /// Extents that may still be freed.
     pub freed: u32,
@@ -52,10 +54,10 @@ pub(super) struct Commit {
     phase: Phase,
     number: u64,
     dirty: List,
-    /// Frames sealed and not known to be written.
+    /// Number of sealed frames whose write has not completed.
     writes: u32,
     margin: Margin,
-    /// The first that waits for a commit did not fit into this one.
+    /// The first request in the commit queue did not fit in this commit.
     refused: bool,
     error: Option<Error>,
 }
@@ -72,28 +74,28 @@ impl Commit {
     };
 }
 
-/// Adds up the worst case of the updates of one request.
+/// The worst-case resource needs of one request's updates.
 #[derive(Debug)]
 pub struct Plan {
     id: u64,
     touches: u32,
     creates: u32,
-    /// Updates planned so far.
+    /// Number of updates planned so far.
     pub(crate) updates: u32,
-    /// Of these, deletions.
+    /// Number of those updates that are deletions.
     pub(crate) deletes: u32,
-    /// Bytes they take out of leaves.
+    /// Bytes that the updates remove from leaves.
     pub(crate) bytes_removed: usize,
 }
 
 impl Plan {
-    /// Counts on adding `count` blocks.
+    /// Accounts for `count` new blocks.
     pub(crate) fn add_creates(&mut self, count: u32) {
         self.creates += count;
     }
 }
 
-/// What a plan may use up, all of it there. Dropping it forfeits what was not used.
+/// The resources reserved for a plan. Dropping the reservation forfeits the unused part.
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation {
@@ -102,46 +104,47 @@ pub struct Reservation {
 }
 
 impl<'m> Cache<'m> {
-    /// Starts a commit of this number, for which [`space`](Self::space) has been filled.
+    /// Opens commit `number`. The caller must have filled [`space`](Self::space).
     pub fn open_commit(&mut self, number: u64, margin: Margin) {
         assert!(self.commit.phase == Phase::Closed && self.limits.dirty > 0);
         self.commit = Commit { phase: Phase::Open, number, margin, ..Commit::CLOSED };
-        self.waiters.call_commit();
+        self.waiters.wake_commit_waiter();
     }
 
-    /// Ends what requests may change. The node may still
+    /// Closes the commit to changes by requests. The node may still call
     /// [`reserve_closing`](Self::reserve_closing).
     pub fn close_commit(&mut self) {
         assert!(self.commit.phase == Phase::Open);
         self.commit.phase = Phase::Closing;
     }
 
-    /// Whether a request waits that the open commit has no room for, or none is open.
+    /// Returns true if a request is waiting for a commit, and the open commit has no room for it or
+    /// no commit is open.
     #[must_use]
     pub fn is_commit_wanted(&self) -> bool {
         self.waiters.wants_commit() && (self.commit.refused || self.commit.phase != Phase::Open)
     }
 
-    /// Whether the commit has changed nothing.
+    /// Returns true if the commit has changed nothing.
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
         self.commit.dirty.is_empty() && self.space.is_untouched()
     }
 
-    /// The blocks the commit may write, and those it freed.
+    /// Returns the blocks that the commit may write and those that it has freed.
     pub fn space(&mut self) -> &mut Space<'m> {
         &mut self.space
     }
 
-    /// Starts to write every changed block. Nothing may change until
-    /// [`poll_written`](Self::poll_written) has answered.
+    /// Starts writeback of all dirty blocks. No block may be modified until
+    /// [`poll_written`](Self::poll_written) returns a result.
     pub fn write_back(&mut self) {
         assert!(self.commit.phase == Phase::Closing);
         (self.commit.phase, self.commit.error) = (Phase::Writing, None);
     }
 
-    /// Seals at most `budget` changed blocks, so that
-    /// [`poll_transfer`](Self::poll_transfer) gives out their writes.
+    /// Seals at most `budget` dirty blocks and queues their writes for
+    /// [`poll_transfer`](Self::poll_transfer).
     pub fn step_write_back(&mut self, budget: u32) -> More {
         if self.commit.phase != Phase::Writing || self.commit.error.is_some() {
             return More::No;
@@ -171,8 +174,8 @@ impl<'m> Cache<'m> {
         self.wake_waiters(id, None);
     }
 
-    /// Whether the writing has ended, and how: once every write has completed. After an error the
-    /// blocks not written are still there, and `write_back` may be called again.
+    /// Returns the result of writeback once every write has completed. After an error the unwritten
+    /// blocks are still dirty, and `write_back` may be called again.
     pub fn poll_written(&mut self) -> Option<Result<(), Error>> {
         let commit = &mut self.commit;
         if commit.phase != Phase::Writing || commit.writes > 0 {
@@ -189,27 +192,27 @@ impl<'m> Cache<'m> {
         Some(Ok(()))
     }
 
-    /// Starts to plan the updates of a request.
+    /// Starts a plan for the updates of one request.
     pub fn plan(&mut self) -> Plan {
         self.plans += 1;
         Plan { id: self.plans, touches: 0, creates: 0, updates: 0, deletes: 0, bytes_removed: 0 }
     }
 
-    /// Counts on changing a pinned block, that is referred to from slot `home.1` of the block in
-    /// frame `home.0`, or from outside the cache.
+    /// Accounts for modifying a pinned block. The block is referenced from slot `parent.1` of the
+    /// block in frame `parent.0`, or from outside the cache if `parent` is `None`.
     ///
-    /// A block that is also to be written anew, or is referred to twice, is
-    /// [`Corruption::Mismatch`]: changing it would pull it away from under somebody.
+    /// Fails with [`Corruption::Mismatch`] if the block is also in the commit's free space, or is
+    /// referenced twice. Modifying it would invalidate the other reference.
     pub(crate) fn touch(
         &mut self,
         id: FrameId,
-        home: Option<(FrameId, usize)>,
+        parent: Option<(FrameId, usize)>,
         plan: &mut Plan,
     ) -> Result<(), Error> {
         let frame = &mut self.frames[id.0 as usize];
         let blkno = frame.at.blkno();
         if frame.plan == plan.id {
-            let same = frame.home == home;
+            let same = frame.parent == parent;
             return if same { Ok(()) } else { Err(Error::Corrupt { blkno, what: MISMATCH }) };
         }
         if frame.state == State::Clean {
@@ -218,15 +221,15 @@ impl<'m> Cache<'m> {
             }
             plan.touches += 1;
         }
-        (frame.plan, frame.home) = (plan.id, home);
+        (frame.plan, frame.parent) = (plan.id, parent);
         Ok(())
     }
 
-    /// Makes sure that all a plan needs is there.
+    /// Reserves everything that a plan needs.
     ///
-    /// Stops with [`Wait::Commit`] if the open commit has no room for it, with [`Wait::Frame`] if
-    /// there are no frames for the blocks it may add, and with [`Error::NoSpace`] if not even an
-    /// empty commit would have the space.
+    /// Stops with [`Wait::Commit`] if the open commit has no room for the plan, with
+    /// [`Wait::Frame`] if there are too few frames for the blocks it may add, and with
+    /// [`Error::NoSpace`] if even an empty commit lacks the space.
     pub fn reserve(&mut self, plan: &Plan, pins: &mut Pins<'_>) -> Result<Reservation, Stop> {
         let first = self.waiters.first_for_commit().is_none_or(|first| first == pins.request.index);
         let fits = self.fits(plan, self.commit.margin);
@@ -242,8 +245,8 @@ impl<'m> Cache<'m> {
         self.grant(plan, pins)
     }
 
-    /// As [`reserve`](Self::reserve), for what closing the commit changes: takes from the margin
-    /// too, and doesn't wait for another commit.
+    /// Like [`reserve`](Self::reserve), for the changes that close the commit. May use the margin,
+    /// and does not wait for another commit.
     pub fn reserve_closing(
         &mut self,
         plan: &Plan,
@@ -275,23 +278,24 @@ impl<'m> Cache<'m> {
     fn wait_for_commit(&mut self, pins: &mut Pins<'_>) -> Stop {
         self.yield_frames(pins);
         self.waiters.put_for_commit(pins.request);
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
         Wait::Commit.into()
     }
 
-    /// The request waits for a commit no longer: calls the next, if the open one may have room.
+    /// Removes the request from the commit queue, and wakes the next one if the open commit may
+    /// have room.
     pub(super) fn leave_commit(&mut self, request: RequestId) {
         let first = self.waiters.first_for_commit();
         if self.waiters.leave_commit(request) && first == Some(request.index) {
             self.commit.refused = false;
             if self.commit.phase == Phase::Open {
-                self.waiters.call_commit();
+                self.waiters.wake_commit_waiter();
             }
         }
     }
 
-    /// The block is about to be changed: gives it an address of the open commit, unless it has one.
-    /// Returns the reference to it.
+    /// Prepares a block for modification by moving it to an address of the open commit, unless it
+    /// already has one. Returns its reference.
     pub(crate) fn dirty(&mut self, id: FrameId, update: &Reservation) -> BlockRef {
         let frame = &self.frames[id.0 as usize];
         match frame.state {
@@ -303,16 +307,16 @@ impl<'m> Cache<'m> {
         }
         let old = frame.at;
         let at = self.next_address();
-        self.leave(id);
+        self.hash_remove(id);
         self.space.free(old.blkno(), old.seq());
         let frame = &mut self.frames[id.0 as usize];
         (frame.at, frame.state) = (at, State::Dirty);
-        self.enter(id);
+        self.hash_insert(id);
         self.commit.dirty.push_back(self.frames, id.0);
         at
     }
 
-    /// A frame for a block that the open commit adds, its bytes zero.
+    /// Allocates a zeroed frame for a new block of the open commit.
     pub(crate) fn create(&mut self, update: &mut Reservation) -> FrameId {
         update.creates = update.creates.checked_sub(1).expect("the plan counts the worst case");
         let at = self.next_address();
@@ -321,12 +325,13 @@ impl<'m> Cache<'m> {
         (frame.at, frame.magic, frame.state) = (at, Magic::Btree, State::Dirty);
         frame.plan = update.id;
         frame.buffer.as_deref_mut().expect("an idle frame is not in flight").0.fill(0);
-        self.enter(id);
+        self.hash_insert(id);
         self.commit.dirty.push_back(self.frames, id.0);
         id
     }
 
-    /// A block of the commit's space for this commit's version, known to no frame.
+    /// Allocates an address from the commit's space and evicts any stale frame cached under it. The
+    /// reference has this commit's version.
     fn next_address(&mut self) -> BlockRef {
         let blkno = self.space.take().expect("the plan counts the worst case");
         if let Some(stale) = self.find(blkno) {
@@ -335,7 +340,7 @@ impl<'m> Cache<'m> {
         BlockRef::new(blkno, self.commit.number)
     }
 
-    /// Drops a block that nothing refers to any more: frees its address and its frame.
+    /// Frees the address and the frame of a block that is no longer referenced.
     pub(crate) fn discard(&mut self, id: FrameId) {
         let frame = &self.frames[id.0 as usize];
         let at = frame.at;
@@ -352,55 +357,56 @@ impl<'m> Cache<'m> {
                 unreachable!("a planned block is resident")
             }
         }
-        self.leave(id);
+        self.hash_remove(id);
         self.vacate(id);
     }
 
-    /// Ends an update: frames may have become idle.
+    /// Ends an update, and wakes a waiter if frames have become idle.
     pub(crate) fn end_update(&mut self) {
-        self.waiters.call_frames(self.idle.len());
+        self.waiters.wake_frame_waiter(self.idle.len());
     }
 
-    /// The resident block at this reference, between transfers.
+    /// Returns the frame for this reference if the block is cached and has no I/O pending.
     pub(crate) fn resident(&self, at: BlockRef) -> Option<FrameId> {
         let id = self.find(at.blkno())?;
         let frame = &self.frames[id.0 as usize];
-        let here = matches!(frame.state, State::Clean | State::Dirty) && frame.at == at;
-        here.then_some(id)
+        let is_resident = matches!(frame.state, State::Clean | State::Dirty) && frame.at == at;
+        is_resident.then_some(id)
     }
 
-    /// The block at this reference, if this update's plan counted on changing it, or added it.
+    /// Returns the frame for this reference if this update's plan accounted for modifying the
+    /// block, or created it.
     pub(crate) fn changeable(&self, at: BlockRef, update: &Reservation) -> Option<FrameId> {
         let id = self.resident(at)?;
         (self.frames[id.0 as usize].plan == update.id).then_some(id)
     }
 
-    /// The reference to the block in this frame.
+    /// Returns the reference to the block in this frame.
     pub(crate) fn address(&self, id: FrameId) -> BlockRef {
         self.frames[id.0 as usize].at
     }
 
-    /// A block of the open commit, and room for a copy of it.
+    /// Returns a dirty block and a scratch block.
     pub(crate) fn block_mut(&mut self, id: FrameId) -> (&mut Block, &mut Block) {
         let frame = &mut self.frames[id.0 as usize];
-        assert!(frame.state == State::Dirty, "changed in place only what the commit owns");
+        assert!(frame.state == State::Dirty, "only dirty blocks are modified in place");
         let block = frame.buffer.as_deref_mut().expect("a dirty block is not in flight");
-        (block, self.scratch.as_deref_mut().expect("carved"))
+        (block, self.scratch.as_deref_mut().expect("the scratch block was carved"))
     }
 
-    /// A block of the open commit to change, another to look at, and room for a copy.
+    /// Returns a dirty block to modify, another block to read, and a scratch block.
     pub(crate) fn block_pair(
         &mut self,
         change: FrameId,
-        look: FrameId,
+        source: FrameId,
     ) -> (&mut Block, &Block, &mut Block) {
-        let [change, look] = self
+        let [change, source] = self
             .frames
-            .get_disjoint_mut([change.0 as usize, look.0 as usize])
+            .get_disjoint_mut([change.0 as usize, source.0 as usize])
             .expect("two different frames");
-        assert!(change.state == State::Dirty, "changed in place only what the commit owns");
+        assert!(change.state == State::Dirty, "only dirty blocks are modified in place");
         let block = change.buffer.as_deref_mut().expect("a dirty block is not in flight");
-        let look = look.buffer.as_deref().expect("a planned block is not in flight");
-        (block, look, self.scratch.as_deref_mut().expect("carved"))
+        let source = source.buffer.as_deref().expect("a planned block is not in flight");
+        (block, source, self.scratch.as_deref_mut().expect("the scratch block was carved"))
     }
 }

@@ -1,45 +1,43 @@
-//! Frames that may be taken for another block, and which of them goes first.
+//! The idle frames and their eviction order.
 //!
-//! Item blocks of runs are many, and what was in one is known to whoever read it; all other blocks
-//! are the way to them, few, and asked for again and again. So item blocks don't push out others:
-//! of those that nobody uses only a small share is kept, as long as others want the rest.
+//! Item blocks of sorted runs are numerous, and their reader keeps the items it needs. All other
+//! blocks lead to them, are few, and are used repeatedly. Item blocks therefore must not evict
+//! other blocks: when the others need the frames, only a small share of idle item blocks is kept.
 //!
 //! # Invariants
 //!
-//! * An idle frame is free, or clean without pins; it is in one of the two lists, and its kind and
-//!   state say in which.
-//! * Free frames go first. Then item blocks, the least recently used first, as long as more are
-//!   idle than their share; then all others, in the same order; then what is left.
-//!
-//! What this module deliberately doesn't know: when a frame becomes idle.
+//! * An idle frame is free, or clean and unpinned. It is in exactly one of `items` and `others`,
+//!   determined by its `magic` and `state`.
+//! * Free frames are reused first. Next come item blocks in LRU order while more than `items_max`
+//!   are idle, then all other blocks in LRU order, then the remaining item blocks.
 
 use super::{Frame, State};
 use crate::format::block::Magic;
 use crate::list::List;
 
-/// Item blocks may have this part of the frames, if there are blocks that want the rest.
-const ITEMS_PART: u32 = 16;
+/// Idle item blocks may keep one in this many frames when other blocks need the rest.
+const ITEMS_SHARE_DIVISOR: u32 = 16;
 
 /// The idle frames.
 pub(super) struct Idle {
     items: List,
-    /// Free ones first, then all that aren't item blocks.
+    /// Free frames first, then all blocks other than item blocks.
     others: List,
     items_max: u32,
 }
 
 impl Idle {
-    /// None of so many frames.
+    /// Creates empty lists for a cache of `frames` frames.
     pub(super) fn new(frames: u32) -> Idle {
-        Idle { items: List::EMPTY, others: List::EMPTY, items_max: frames / ITEMS_PART }
+        Idle { items: List::EMPTY, others: List::EMPTY, items_max: frames / ITEMS_SHARE_DIVISOR }
     }
 
-    /// How many there are.
+    /// Returns the number of idle frames.
     pub(super) fn len(&self) -> u32 {
         self.items.len() + self.others.len()
     }
 
-    /// Adds a frame that was used just now, or holds nothing.
+    /// Adds a frame that was just used, or is free.
     pub(super) fn add(&mut self, frames: &mut [Frame<'_>], index: u32) {
         if frames[index as usize].state == State::Free {
             self.others.push_front(frames, index);
@@ -48,12 +46,12 @@ impl Idle {
         }
     }
 
-    /// Takes this frame, whose block is still in it.
+    /// Removes a frame that still holds its block.
     pub(super) fn remove(&mut self, frames: &mut [Frame<'_>], index: u32) {
         self.list_of(&frames[index as usize]).remove(frames, index);
     }
 
-    /// Takes the one whose block, if it has one, is missed least.
+    /// Removes and returns the next frame in eviction order.
     pub(super) fn pop(&mut self, frames: &mut [Frame<'_>]) -> Option<u32> {
         let is_free = |index: u32| frames[index as usize].state == State::Free;
         let keeps_items =

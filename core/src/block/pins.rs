@@ -1,14 +1,14 @@
-//! The blocks a request has obtained and keeps until it finishes.
+//! The list of blocks that a request has pinned until it finishes.
 //!
-//! A request that is run again obtains mostly what it obtained before, in the same order, so the
-//! list has a cursor: what lies before it was obtained in this run, what lies behind it in earlier
-//! ones. When the tree has changed meanwhile, leftovers of earlier runs give way; a run itself
-//! never obtains more than `Limits::pins` blocks.
+//! A restarted request mostly obtains the same blocks in the same order, so the list has a cursor.
+//! Entries before it were obtained in the current attempt. Entries after it are *leftovers* of
+//! earlier attempts, and are unpinned to make room if the tree has changed in the meantime. One
+//! attempt never obtains more than `Limits::pins` blocks.
 
 use super::{FrameId, Limits, RequestId};
 use crate::arena::{Arena, ArenaFull};
 
-/// The pins of one request. Lives in the request's slot, and is emptied by
+/// The pins of one request. Stored in the request's slot, and emptied by
 /// [`Cache::release`](super::Cache::release).
 pub struct Pins<'m> {
     pub(super) request: RequestId,
@@ -28,30 +28,31 @@ impl<'m> Pins<'m> {
         })
     }
 
-    /// Starts to serve this request. The list must have been released.
+    /// Assigns the list to `request`. The previous request must have been released.
     pub fn begin(&mut self, request: RequestId) {
-        assert!(self.len == 0, "the pins of a request that was not released");
+        assert!(self.len == 0, "the previous request was not released");
         (self.request, self.cursor) = (request, 0);
     }
 
-    /// Starts a run from the top. The cache does so itself when it stops a request.
+    /// Starts a new attempt from the top. The cache calls this itself when it stops a request.
     pub fn restart(&mut self) {
         self.cursor = 0;
     }
 
-    /// How many blocks this run has obtained: a mark for [`drop_to`](Self::drop_to).
+    /// Returns the number of blocks obtained in this attempt, as a mark for
+    /// [`drop_to`](Self::drop_to).
     #[must_use]
     pub fn mark(&self) -> usize {
         self.cursor
     }
 
-    /// What was obtained since the mark is not needed any more; it is kept as long as there is
+    /// Turns the blocks obtained since `mark` into leftovers. They stay pinned while the list has
     /// room.
     pub fn drop_to(&mut self, mark: usize) {
         self.cursor = mark.min(self.cursor);
     }
 
-    /// Whether the frame is in the list. If so it counts as obtained in this run.
+    /// Returns true if the frame is in the list, and if so marks it as obtained in this attempt.
     pub(super) fn obtain(&mut self, frame: FrameId) -> bool {
         let held = &mut self.frames[..self.len];
         if let Some(at) = held[self.cursor..].iter().position(|&held| held == frame) {
@@ -62,8 +63,8 @@ impl<'m> Pins<'m> {
         held[..self.cursor].contains(&frame)
     }
 
-    /// Takes a leftover out of a list that is full.
-    pub(super) fn give_way(&mut self) -> Option<FrameId> {
+    /// Removes and returns a leftover if the list is full.
+    pub(super) fn pop_leftover(&mut self) -> Option<FrameId> {
         if self.len < self.frames.len() || self.cursor == self.len {
             return None;
         }
@@ -71,14 +72,15 @@ impl<'m> Pins<'m> {
         Some(self.frames[self.len])
     }
 
-    /// Adds a frame that is not in the list. Returns the one that gives way, if the list was full.
+    /// Adds a frame that is not in the list. If the list was full, returns the leftover that it
+    /// replaced.
     pub(super) fn add(&mut self, frame: FrameId) -> Option<FrameId> {
-        assert!(self.cursor < self.frames.len(), "a run obtained more blocks than it may");
-        let gone = self.give_way();
+        assert!(self.cursor < self.frames.len(), "an attempt exceeded the pin limit");
+        let dropped = self.pop_leftover();
         self.frames[self.len] = frame;
         self.frames.swap(self.cursor, self.len);
         self.len += 1;
         self.cursor += 1;
-        gone
+        dropped
     }
 }

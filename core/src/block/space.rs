@@ -1,21 +1,21 @@
-//! The blocks that the open commit may write, and those it has freed.
+//! Block allocation for the open commit: the blocks it may write and those it has freed.
 //!
 //! # Invariants
 //!
-//! * Blocks are taken only from the extents the commit was given, which the last durable root
-//!   names.
-//! * A block that was in use when the commit began and is freed by it is *freed*: it is not taken
-//!   again in this commit. It waits in a list of extents, sorted and merged where they touch.
-//! * Of the blocks it frees, those of versions that somebody still reads are *kept*, in a list of
-//!   their own: the next commit must not take them either.
-//! * A block that was taken in this commit and is freed again was never referred to by anything
-//!   durable. It is *returned*, and is the first to be taken again. As fresh blocks are touched
-//!   only while nothing is returned, there are never more returned blocks than were in use at once.
-//!   At the commit's end some may be [given up](Space::give_up): they wait with those it has freed.
-//! * Room for what an update may free is checked when it is planned, so freeing can't fail.
+//! * Blocks are allocated only from `fresh`, the extents given to the commit, which the last
+//!   durable root lists.
+//! * A block that was in use when the commit began and that the commit frees is not reused in this
+//!   commit. It goes to `freed`, a sorted list of extents in which adjacent ones are merged.
+//! * If such a block has a version that a reader of an old root may still need, it goes to `kept`
+//!   instead. The next commit must not reuse it either.
+//! * A block that is allocated and freed within this commit was never referenced by anything
+//!   durable. It goes to `returned` and is reused first. `fresh` is used only while `returned` is
+//!   empty, so `returned` never holds more blocks than were in use at one time. At the end of the
+//!   commit, [`Space::give_up`] may move some of them to `freed`.
+//! * Room for the blocks that an update may free is checked when it is planned, so freeing cannot
+//!   fail.
 //!
-//! What this module deliberately doesn't know: where the extents come from, and where freed ones
-//! go.
+//! The caller supplies the fresh extents and collects the freed ones.
 
 use super::Limits;
 use crate::arena::{Arena, ArenaFull};
@@ -28,7 +28,7 @@ use outrider_hal::BlockNo;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpaceFull;
 
-/// What a commit may write, and what it has freed.
+/// The blocks that a commit may write, and those it has freed.
 pub struct Space<'m> {
     fresh: &'m mut [Extent],
     fresh_at: usize,
@@ -38,14 +38,14 @@ pub struct Space<'m> {
     returned_len: usize,
     freed: CarvedExtents<'m>,
     kept: CarvedExtents<'m>,
-    /// Blocks of versions up to this one are kept when they are freed.
+    /// Freed blocks with a version up to this one go to `kept`.
     keep_to: u64,
     touched: bool,
 }
 
 impl<'m> Space<'m> {
-    /// Carves the lists: `limits.fresh` extents to write to, `limits.freed` extents that were
-    /// freed, those that are kept counted, and as many returned blocks as there are dirty frames.
+    /// Carves the lists: `limits.fresh` extents to write to, `limits.freed` freed extents including
+    /// the kept ones, and one returned block per dirty frame.
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<Space<'m>, ArenaFull> {
         Ok(Space {
             fresh: arena.slice(limits.fresh, |_| Extent::NONE)?,
@@ -61,7 +61,7 @@ impl<'m> Space<'m> {
         })
     }
 
-    /// Forgets every extent.
+    /// Empties all lists.
     pub fn clear(&mut self) {
         (self.fresh_at, self.fresh_end, self.fresh_blocks) = (0, 0, 0);
         (self.returned_len, self.touched) = (0, false);
@@ -69,7 +69,7 @@ impl<'m> Space<'m> {
         self.kept.clear();
     }
 
-    /// Gives the commit an extent to write to. Extents of no blocks are ignored.
+    /// Gives the commit an extent to write to. Empty extents are ignored.
     pub fn give(&mut self, extent: Extent) -> Result<(), SpaceFull> {
         if extent.is_empty() {
             return Ok(());
@@ -80,25 +80,26 @@ impl<'m> Space<'m> {
         Ok(())
     }
 
-    /// Blocks that can still be taken.
+    /// Returns the number of blocks that can still be allocated.
     #[must_use]
     pub fn available(&self) -> u64 {
         self.fresh_blocks + self.returned_len as u64
     }
 
-    /// In how many pieces they are: how often [`pop_unused`](Self::pop_unused) would answer.
+    /// Returns the number of extents that the available blocks form, which is how many
+    /// [`pop_unused`](Self::pop_unused) would return.
     #[must_use]
     pub fn pieces(&self) -> usize {
         self.fresh_end - self.fresh_at + self.returned_len
     }
 
-    /// Whether nothing was taken or freed since [`clear`](Self::clear).
+    /// Returns true if no block was allocated or freed since [`clear`](Self::clear).
     #[must_use]
     pub fn is_untouched(&self) -> bool {
         !self.touched
     }
 
-    /// A block to write to, if one is available.
+    /// Allocates a block, if one is available.
     pub fn take(&mut self) -> Option<BlockNo> {
         self.touched = true;
         if self.returned_len > 0 {
@@ -115,27 +116,27 @@ impl<'m> Space<'m> {
         Some(first.start())
     }
 
-    /// Whether the block was given to this commit and has not been taken.
+    /// Returns true if the block was given to this commit and has not been allocated.
     #[must_use]
     pub fn is_fresh(&self, blkno: BlockNo) -> bool {
         let fresh = &self.fresh[self.fresh_at..self.fresh_end];
         fresh.iter().any(|extent| extent.contains(blkno))
     }
 
-    /// Puts back a block that was taken in this commit.
+    /// Returns a block that was allocated in this commit, for reuse.
     pub fn put_back(&mut self, blkno: BlockNo) {
         self.returned[self.returned_len] = blkno;
         self.returned_len += 1;
     }
 
-    /// How many blocks were taken and put back.
+    /// Returns the number of blocks that were allocated and put back.
     #[must_use]
     pub fn returned(&self) -> usize {
         self.returned_len
     }
 
-    /// Has at most this many of the returned blocks wait with those that were freed, as far as half
-    /// of the [room](Self::freed_room) goes.
+    /// Moves up to `blocks` returned blocks to the freed list, using at most half of its
+    /// [room](Self::freed_room).
     pub fn give_up(&mut self, blocks: usize) {
         let blocks = blocks.min(self.returned_len).min(self.freed_room() as usize / 2);
         for _ in 0..blocks {
@@ -144,7 +145,7 @@ impl<'m> Space<'m> {
         }
     }
 
-    /// The next extent that was given and not taken, removed from what is available.
+    /// Removes and returns the next extent that was given to the commit but not used.
     pub fn pop_unused(&mut self) -> Option<Extent> {
         if self.returned_len > 0 {
             return self.take().map(|blkno| Extent::new(blkno, 1));
@@ -155,41 +156,42 @@ impl<'m> Space<'m> {
         Some(extent)
     }
 
-    /// How many more extents the lists of freed and kept ones take together.
+    /// Returns how many more extents the freed and kept lists can hold in total.
     #[must_use]
     pub fn freed_room(&self) -> u32 {
-        // Together they never have more than one of them could: so each fits into the other.
+        // Their total length never exceeds the capacity of one list, so either can be merged into
+        // the other.
         (self.freed.room() - self.kept.len()) as u32
     }
 
-    /// What was freed and isn't kept: sorted, merged.
+    /// Returns the freed extents that are not kept, sorted and merged.
     #[must_use]
     pub fn freed(&self) -> &[Extent] {
         self.freed.extents()
     }
 
-    /// The last of the freed extents, removed from the list.
+    /// Removes and returns the last freed extent.
     pub fn pop_freed(&mut self) -> Option<Extent> {
         self.freed.pop()
     }
 
-    /// Has blocks of versions up to this one kept when they are freed from now on; 0: none.
+    /// From now on, keeps freed blocks whose version is at most `version`. 0 keeps none.
     pub fn keep_to(&mut self, version: u64) {
         self.keep_to = version;
     }
 
-    /// What was freed and is kept: sorted, merged.
+    /// Returns the kept extents, sorted and merged.
     #[must_use]
     pub fn kept(&self) -> &[Extent] {
         self.kept.extents()
     }
 
-    /// The last of the kept extents, removed from the list.
+    /// Removes and returns the last kept extent.
     pub fn pop_kept(&mut self) -> Option<Extent> {
         self.kept.pop()
     }
 
-    /// Nobody reads what was kept: it was freed like all else.
+    /// Moves all kept extents to the freed list, once no reader needs them.
     pub fn forget_kept(&mut self) {
         while let Some(extent) = self.kept.pop() {
             list(&mut self.freed, extent);
@@ -208,9 +210,9 @@ impl<'m> Space<'m> {
     }
 }
 
-/// Adds what there is room for. Only a damaged tree can have had a block in two places: it is freed
-/// once.
+/// Adds an extent to a list that has room for it. Only a corrupt tree can free a block twice; the
+/// block is then listed once.
 fn list(set: &mut CarvedExtents<'_>, extent: Extent) {
     let added = set.add(extent);
-    assert!(added != Err(NotChanged::Full), "there is room");
+    assert!(added != Err(NotChanged::Full), "the plan reserved room for the extent");
 }

@@ -1,8 +1,8 @@
-//! The cache's waits, wakes, commits and space, one by one.
+//! Unit tests of the cache's waits, wakeups, commits and space.
 
 extern crate std;
 
-use super::wait::Place;
+use super::wait::WaitingFor;
 use super::{
     Cache, Chaos, FrameId, Limits, LimitsError, Margin, Pins, RequestId, Space, SpaceFull, State,
 };
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::vec::Vec;
 
 impl Cache<'_> {
-    /// Panics unless every invariant of the cache's own bookkeeping holds, between two runs.
+    /// Asserts the cache's internal invariants. Call this between two attempts of requests.
     pub(crate) fn check(&mut self) {
         let mut found = 0;
         for index in 0..self.frames.len() {
@@ -33,9 +33,9 @@ impl Cache<'_> {
             );
             assert_eq!(here, findable, "{:?}", frame.state);
             found += usize::from(here);
-            let flying = frame.buffer.is_none();
+            let in_flight = frame.buffer.is_none();
             let transfers = matches!(frame.state, State::Reading | State::Writing | State::Doomed);
-            assert!(transfers || !flying);
+            assert!(transfers || !in_flight);
             assert!(transfers || frame.waiters.is_empty());
             assert!(frame.state != State::Free || frame.pins == 0);
             assert!(frame.state != State::Orphan || frame.pins > 0);
@@ -51,11 +51,13 @@ impl Cache<'_> {
         };
         let idle = self.frames.iter().filter(|frame| idle(frame)).count();
         assert_eq!(idle, self.idle.len() as usize);
-        // The condition under which the first must have been called is never left unnoticed.
+        // If the head of the frame queue can proceed, it must have been woken.
         if let Some(index) = self.waiters.frames.front() {
             let waiter = &self.waiters.table[index as usize];
-            let Place::Frames(want) = waiter.place else { panic!("in the queue for frames") };
-            assert!(want > idle as u32 || waiter.is_called(), "nobody was called");
+            let WaitingFor::Frames(want) = waiter.waiting_for else {
+                panic!("not waiting for frames")
+            };
+            assert!(want > idle as u32 || waiter.is_signaled(), "the head was not woken");
         }
     }
 }
@@ -64,8 +66,7 @@ const VOLUME: Volume = Volume { fsid: 3, crc_seed: 4 };
 const LIMITS: Limits =
     Limits { frames: 7, dirty: 4, pins: 3, creates: 1, requests: 4, fresh: 2, freed: 3 };
 
-/// A cache, the pins of its requests, and a device on which every block is a sealed one of version
-/// 1.
+/// A cache, the pins of its requests, and a device on which every block is valid and has version 1.
 struct Bench {
     cache: Cache<'static>,
     pins: Vec<Pins<'static>>,
@@ -108,12 +109,12 @@ impl Bench {
         self.cache.check();
     }
 
-    /// Completes every transfer, with the result that this gives for its address.
+    /// Completes every I/O with the result that `result` returns for its address.
     fn serve(&mut self, result: impl Fn(u64) -> BlockResult) -> usize {
         let mut count = 0;
         while let Some(request) = self.cache.poll_transfer() {
             let (BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _)) = request.op else {
-                panic!("a flush")
+                panic!("unexpected flush")
             };
             self.complete(request, result(blkno.0));
             count += 1;
@@ -132,14 +133,14 @@ impl Bench {
         self.cache.check();
     }
 
-    /// A commit that may write blocks 1000 to 1099.
+    /// Opens a commit that may write blocks 1000 to 1099.
     fn open(&mut self) {
         let extent = Extent::new(BlockNo(1000), 100);
         self.cache.space().give(extent).unwrap();
         self.cache.open_commit(9, Margin::default());
     }
 
-    /// Makes these blocks part of the open commit.
+    /// Dirties these blocks in the open commit.
     fn change(&mut self, request: usize, blknos: &[u64]) -> Result<(), Stop> {
         let mut plan = self.cache.plan();
         let mut frames = Vec::new();
@@ -162,7 +163,7 @@ fn waits(on: Wait) -> Result<FrameId, Stop> {
 }
 
 #[test]
-fn a_block_is_read_once_for_all_who_want_it() {
+fn concurrent_requests_share_one_read() {
     let mut bench = Bench::new();
     for request in 0..3 {
         assert_eq!(bench.get(request, 5), waits(Wait::Block(BlockNo(5))));
@@ -177,7 +178,7 @@ fn a_block_is_read_once_for_all_who_want_it() {
 }
 
 #[test]
-fn item_blocks_push_out_only_each_other() {
+fn item_blocks_evict_only_item_blocks() {
     let mut bench = Bench::new();
     let volume = VOLUME;
     let item_block = |bench: &mut Bench, blkno: u64| {
@@ -200,7 +201,7 @@ fn item_blocks_push_out_only_each_other() {
         bench.fetch(0, blkno);
         bench.release(0);
     }
-    // As long as frames are free, nothing goes.
+    // Nothing is evicted while there are free frames.
     assert!((20..24).all(|blkno| !item_block(&mut bench, blkno)));
     assert!((20..24).all(|blkno| item_block(&mut bench, blkno)));
     assert!((30..60).all(|blkno| !item_block(&mut bench, blkno)));
@@ -208,7 +209,7 @@ fn item_blocks_push_out_only_each_other() {
         assert!(bench.get(0, blkno).is_ok());
         bench.release(0);
     }
-    // Others push out item blocks.
+    // Other blocks evict item blocks.
     for blkno in 8..12 {
         bench.fetch(0, blkno);
         bench.release(0);
@@ -221,13 +222,13 @@ fn item_blocks_push_out_only_each_other() {
 }
 
 #[test]
-fn a_failure_is_told_to_its_waiters_and_forgotten() {
+fn read_error_is_reported_once_to_each_waiter() {
     let mut bench = Bench::new();
     assert_eq!(bench.get(0, 5), waits(Wait::Block(BlockNo(5))));
     assert_eq!(bench.get(1, 5), waits(Wait::Block(BlockNo(5))));
     bench.serve(|_| Err(IoError::Device));
     assert_eq!(bench.wakes(), [0, 1]);
-    // Another one, who did not wait, reads again at once.
+    // A request that did not wait for the failed read starts a new one immediately.
     assert_eq!(bench.get(2, 5), waits(Wait::Block(BlockNo(5))));
     let failed = Error::Io { blkno: BlockNo(5), error: IoError::Device };
     assert_eq!(bench.get(0, 5), Err(failed.into()));
@@ -239,7 +240,7 @@ fn a_failure_is_told_to_its_waiters_and_forgotten() {
 }
 
 #[test]
-fn what_is_read_is_verified_against_the_reference() {
+fn block_is_verified_against_its_reference() {
     let mut bench = Bench::new();
     let at = BlockRef::new(BlockNo(5), 2);
     let wait = Err(Wait::Block(BlockNo(5)).into());
@@ -249,8 +250,8 @@ fn what_is_read_is_verified_against_the_reference() {
     assert_eq!(bench.cache.get(at, Magic::Root, &mut bench.pins[0]), Err(stale.into()));
     bench.release(0);
     bench.wakes();
-    // A reference to another version than the one in memory is looked up on the device, and the
-    // frame with the old one is there for those who have it.
+    // A reference to a version other than the cached one is read from the device. The old frame
+    // stays valid for the requests that pin it.
     let frame = bench.fetch(1, 5);
     assert_eq!(bench.cache.get(at, Magic::Root, &mut bench.pins[0]), wait);
     assert_eq!(bench.cache.block(frame).0[100], 5);
@@ -268,7 +269,7 @@ fn two_versions_of_a_block_are_read_one_after_the_other() {
     let wait = Err(Wait::Block(BlockNo(5)).into());
     let stale = Error::Corrupt { blkno: BlockNo(5), what: Corruption::Stale };
     assert_eq!(bench.cache.get(at, Magic::Root, &mut bench.pins[0]), wait);
-    // The other one lets the read come to its end, and then has its own.
+    // The second request waits for that read to finish, and then starts its own.
     assert_eq!(bench.get(1, 5), wait);
     assert_eq!(bench.serve(|_| Ok(())), 1);
     assert_eq!(bench.wakes(), [0, 1]);
@@ -280,7 +281,7 @@ fn two_versions_of_a_block_are_read_one_after_the_other() {
 }
 
 #[test]
-fn the_least_recently_used_block_goes_first() {
+fn least_recently_used_block_is_evicted_first() {
     let mut bench = Bench::new();
     for blkno in 1..=7 {
         bench.fetch(0, blkno);
@@ -317,14 +318,15 @@ fn each_frame_that_becomes_free_wakes_one() {
         assert_eq!(bench.get(request, blkno), waits(Wait::Frame));
     }
     assert_eq!(bench.wakes(), []);
-    // Three frames become free at once; one is called, and whoever takes one calls the next.
+    // Three frames become free at once. One request is woken, and each that takes a frame wakes the
+    // next.
     bench.release(0);
     assert_eq!(bench.wakes(), [1]);
-    // Nobody overtakes: a newcomer queues, though there are frames.
+    // No overtaking: a new request queues although frames are idle.
     assert_eq!(bench.get(0, 31), waits(Wait::Frame));
     assert_eq!(bench.get(1, 21), waits(Wait::Block(BlockNo(21))));
     assert_eq!(bench.wakes(), [2]);
-    // One that gives up passes the call on.
+    // A request that is released passes the wakeup on.
     bench.release(2);
     assert_eq!(bench.wakes(), [3]);
     assert_eq!(bench.get(3, 23), waits(Wait::Block(BlockNo(23))));
@@ -335,18 +337,19 @@ fn each_frame_that_becomes_free_wakes_one() {
 }
 
 #[test]
-fn the_senior_keeps_its_pins_and_the_others_give_way() {
+fn senior_keeps_its_pins_and_others_drop_theirs() {
     let mut bench = Bench::new();
     for (request, blkno) in [(0, 1), (0, 2), (1, 3), (1, 4), (2, 5), (2, 6), (3, 7)] {
         bench.fetch(request, blkno);
     }
     assert_eq!(bench.get(0, 10), waits(Wait::Frame));
     assert_eq!(bench.wakes(), []);
-    // Whoever runs short after the senior drops what it has, and so makes room for the senior.
+    // A request that runs out of frames after the senior drops its pins, which makes room for the
+    // senior.
     assert_eq!(bench.get(1, 11), waits(Wait::Frame));
     assert_eq!(bench.wakes(), [0]);
     assert_eq!(bench.get(0, 10), waits(Wait::Block(BlockNo(10))));
-    // Request 1 wants two frames back and one more; one is idle.
+    // Request 1 needs its two frames plus one, and only one is idle.
     assert_eq!(bench.wakes(), []);
     bench.release(3);
     assert_eq!(bench.wakes(), []);
@@ -366,7 +369,7 @@ fn commits_are_waited_for_in_order() {
     bench.open();
     assert_eq!(bench.wakes(), [0]);
     assert!(!bench.cache.is_commit_wanted());
-    // Another has to wait although there is room: it would overtake.
+    // A second request must wait although there is room, because it would overtake the first.
     bench.fetch(1, 2);
     assert_eq!(bench.change(1, &[2]), Err(Wait::Commit.into()));
     assert_eq!(bench.wakes(), []);
@@ -423,7 +426,7 @@ fn a_failed_write_is_reported_and_can_be_repeated() {
     bench.cache.close_commit();
     bench.cache.write_back();
     assert_eq!(bench.cache.step_write_back(9), More::No);
-    // Whoever needs a block that is being written waits for it.
+    // A request for a block that is being written waits for the write.
     let at = BlockRef::new(BlockNo(1000), 9);
     let get = |bench: &mut Bench| bench.cache.get(at, Magic::Root, &mut bench.pins[1]);
     assert_eq!(get(&mut bench), waits(Wait::Block(BlockNo(1000))));
@@ -439,7 +442,7 @@ fn a_failed_write_is_reported_and_can_be_repeated() {
 }
 
 #[test]
-fn a_reset_cache_drops_what_was_in_flight() {
+fn reset_discards_reads_in_flight() {
     let mut bench = Bench::new();
     assert_eq!(bench.get(0, 1), waits(Wait::Block(BlockNo(1))));
     assert_eq!(bench.get(1, 2), waits(Wait::Block(BlockNo(2))));
@@ -457,7 +460,7 @@ fn a_reset_cache_drops_what_was_in_flight() {
 }
 
 #[test]
-fn leftovers_of_earlier_runs_give_way() {
+fn leftover_pins_are_dropped_when_list_is_full() {
     let mut bench = Bench::new();
     for blkno in 1..=3 {
         bench.fetch(0, blkno);
@@ -469,8 +472,8 @@ fn leftovers_of_earlier_runs_give_way() {
 }
 
 #[test]
-#[should_panic(expected = "more blocks than it may")]
-fn a_run_that_obtains_too_much_is_a_bug() {
+#[should_panic(expected = "exceeded the pin limit")]
+fn exceeding_the_pin_limit_panics() {
     let mut bench = Bench::new();
     for blkno in 1..=4 {
         let _ = bench.get(0, blkno);
@@ -482,7 +485,7 @@ fn a_run_that_obtains_too_much_is_a_bug() {
 }
 
 #[test]
-fn chaos_strikes_and_does_no_harm() {
+fn chaos_injects_harmless_spurious_waits() {
     let mut bench = Bench::new();
     bench.fetch(0, 1);
     bench.cache.inject(Some(Chaos::new(1, 3)));
@@ -513,10 +516,9 @@ fn numbers(extent: &Extent) -> core::ops::Range<u64> {
 }
 
 proptest! {
-    /// Space is a set of blocks that can be taken, one of blocks that were freed, and one of those
-    /// of them that are kept.
+    /// Models `Space` as three sets of blocks: available, freed, and kept.
     #[test]
-    fn space_equals_three_sets(steps in proptest::collection::vec((0..8u8, 0..40u64), 1..200)) {
+    fn space_matches_set_model(steps in proptest::collection::vec((0..8u8, 0..40u64), 1..200)) {
         let limits = Limits { dirty: 200, fresh: 3, freed: 41, ..LIMITS };
         let mut space = carve(|arena| Space::carve(arena, &limits));
         for (blkno, blocks) in [(100, 7), (200, 0), (300, 1), (400, 50)] {
@@ -582,7 +584,7 @@ proptest! {
 }
 
 #[test]
-fn leftovers_make_room_when_nothing_else_can() {
+fn leftover_pin_is_dropped_when_no_frame_is_idle() {
     let limits = Limits { frames: 3, dirty: 0, pins: 3, creates: 0, fresh: 0, freed: 0, ..LIMITS };
     assert_eq!(limits.validate(), Ok(()));
     let mut bench = Bench::new();
@@ -597,7 +599,7 @@ fn leftovers_make_room_when_nothing_else_can() {
 }
 
 #[test]
-fn blocks_of_runs_are_held_against_their_place_in_the_run() {
+fn run_block_is_verified_against_its_index() {
     let mut bench = Bench::new();
     let at = |index| RunBlock { blkno: BlockNo(9), run: RunId(4), index };
     let filter = |buffer: &mut outrider_hal::Block| {
@@ -625,7 +627,7 @@ fn hints_are_read_and_pin_nothing() {
     let mut bench = Bench::new();
     let at = |blkno| RunBlock { blkno: BlockNo(blkno), run: RunId(1), index: 0 };
     (1..=9).for_each(|blkno| bench.cache.hint_run(&at(blkno), Magic::RunItems));
-    // As many frames as a request may pin are left alone.
+    // Prefetching leaves as many frames idle as one request may pin.
     let mut reads = 0;
     while let Some(BlockRequest { tag, op }) = bench.cache.poll_transfer() {
         bench.cache.handle_completion(Completion { tag, op, result: Err(IoError::Device) });

@@ -1,16 +1,14 @@
-//! Who waits for what, and who is to be woken.
+//! The block cache's wait queues and wakeups.
 //!
 //! # Invariants
 //!
 //! * A request waits for at most one thing, and is in at most one list.
-//! * A request is in the ring of those to be woken at most once, so the ring can't overflow.
-//! * The first that waits for frames is *called*, once, when there may be enough; it stays first
-//!   until it has taken them, waits for something else, or has left.
-//! * The first that waits for a commit is the one with the oldest ticket, and is called likewise.
-//!   It keeps its ticket until it has been served or has left, whatever else it must wait for
-//!   meanwhile.
-//!
-//! What this module deliberately doesn't know: when a thing may be had, and what a request is.
+//! * A request is in the wakeup `ring` at most once (`queued`), so the ring cannot overflow.
+//! * The head of the `frames` queue is woken once (`signaled`) when there may be enough frames. It
+//!   remains the head until it takes them, waits for something else, or is released.
+//! * The head of the commit queue is the request with the oldest `commit_ticket`, and is woken in
+//!   the same way. It keeps its ticket until it is served or released, even if it waits for
+//!   something else in the meantime.
 
 use super::{FrameId, Limits, RequestId};
 use crate::arena::{Arena, ArenaFull};
@@ -18,12 +16,12 @@ use crate::error::Error;
 use crate::format::btree::BlockRef;
 use crate::list::{Link, Linked, List};
 
-/// What a request waits for.
+/// The resource that a request is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// Nothing the cache knows of.
-    Nowhere,
-    /// A transfer of this frame's block.
+pub(super) enum WaitingFor {
+    /// Nothing in the cache.
+    Nothing,
+    /// The I/O of this frame.
     Block(FrameId),
     /// This many idle frames.
     Frames(u32),
@@ -31,31 +29,31 @@ pub(super) enum Place {
     Commit,
 }
 
-/// What the cache knows of one request.
+/// The wait state of one request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Waiter {
     pub(super) request: RequestId,
-    pub(super) place: Place,
-    /// The first of those that wait for frames has been told to try again, and has not done so yet.
-    called: bool,
-    /// To be told, and in the ring.
+    pub(super) waiting_for: WaitingFor,
+    /// The request is the head of the frame queue, has been woken, and has not retried yet.
+    signaled: bool,
+    /// A wakeup is pending. `queued` is true while the request is in the ring.
     woken: bool,
     queued: bool,
     link: Link,
-    /// When it first ran short of frames; 0 if it did not.
+    /// Sequence number of the request's first shortage of frames; 0 if it had none.
     ticket: u64,
-    /// When it first found no commit with room; 0 if it did not. Kept while it waits for blocks and
-    /// frames, until it has been served.
+    /// Sequence number of the request's first failure to fit in a commit; 0 if it had none. Kept
+    /// during waits for blocks and frames, until the request is served.
     commit_ticket: u64,
-    commit_called: bool,
-    /// Why the block it waited for can't be had.
+    commit_signaled: bool,
+    /// The error from the read that the request waited for.
     failure: Option<(BlockRef, Error)>,
 }
 
 #[cfg(test)]
 impl Waiter {
-    pub(super) fn is_called(&self) -> bool {
-        self.called
+    pub(super) fn is_signaled(&self) -> bool {
+        self.signaled
     }
 }
 
@@ -73,7 +71,7 @@ impl Linked for Waiter {
 pub(super) struct Waiters<'m> {
     pub(super) table: &'m mut [Waiter],
     pub(super) frames: List,
-    /// How many have a commit ticket.
+    /// Number of requests with a commit ticket.
     commit_tickets: u32,
     ring: &'m mut [u32],
     ring_at: usize,
@@ -87,14 +85,14 @@ impl<'m> Waiters<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<Waiters<'m>, ArenaFull> {
         let waiter = |index| Waiter {
             request: RequestId { index, generation: 0 },
-            place: Place::Nowhere,
-            called: false,
+            waiting_for: WaitingFor::Nothing,
+            signaled: false,
             woken: false,
             queued: false,
             link: Link::FREE,
             ticket: 0,
             commit_ticket: 0,
-            commit_called: false,
+            commit_signaled: false,
             failure: None,
         };
         Ok(Waiters {
@@ -112,13 +110,16 @@ impl<'m> Waiters<'m> {
     pub(super) fn waiter(&mut self, request: RequestId) -> &mut Waiter {
         let waiter = &mut self.table[request.index as usize];
         if waiter.request != request {
-            assert!(waiter.place == Place::Nowhere, "the request before it was not released");
+            assert!(
+                waiter.waiting_for == WaitingFor::Nothing,
+                "the previous request was not released"
+            );
             waiter.request = request;
         }
         waiter
     }
 
-    /// Marks the request to be woken.
+    /// Queues a wakeup for the request.
     pub(super) fn wake(&mut self, index: u32) {
         let waiter = &mut self.table[index as usize];
         waiter.woken = true;
@@ -142,17 +143,18 @@ impl<'m> Waiters<'m> {
         None
     }
 
-    /// Wakes all that wait for a transfer of this frame; with why it failed, if it did.
+    /// Wakes all requests in a frame's wait list, and passes them the I/O's error, if any.
     pub(super) fn wake_all(&mut self, list: &mut List, failure: Option<(BlockRef, Error)>) {
         while let Some(index) = list.pop_front(self.table) {
             let waiter = &mut self.table[index as usize];
-            waiter.place = Place::Nowhere;
+            waiter.waiting_for = WaitingFor::Nothing;
             waiter.failure = failure;
             self.wake(index);
         }
     }
 
-    /// Why the block this request waited for can't be had. Told once.
+    /// Takes the error from the read of `at` that this request waited for. It is returned only
+    /// once.
     pub(super) fn take_failure(&mut self, request: RequestId, at: BlockRef) -> Option<Error> {
         let waiter = self.waiter(request);
         let (of, error) = waiter.failure?;
@@ -163,59 +165,66 @@ impl<'m> Waiters<'m> {
         Some(error)
     }
 
-    /// The request waits for what `place` says. It must have left where it waited before, unless it
-    /// stays in the same queue, where it keeps its position.
-    pub(super) fn put(&mut self, request: RequestId, place: Place, list: Option<&mut List>) {
+    /// Makes the request wait for `waiting_for`. It must have left its previous queue, unless it
+    /// stays in the same one, where it keeps its position.
+    pub(super) fn put(
+        &mut self,
+        request: RequestId,
+        waiting_for: WaitingFor,
+        list: Option<&mut List>,
+    ) {
         let index = request.index;
         let waiter = self.waiter(request);
-        (waiter.called, waiter.woken, waiter.failure) = (false, false, None);
-        let before = core::mem::replace(&mut waiter.place, place);
-        match (before, place) {
-            (Place::Frames(_), Place::Frames(_)) => {}
-            (_, Place::Frames(_)) => self.frames.push_back(self.table, index),
-            (_, Place::Block(_)) => {
-                list.expect("a block's waiters").push_back(self.table, index);
+        (waiter.signaled, waiter.woken, waiter.failure) = (false, false, None);
+        let before = core::mem::replace(&mut waiter.waiting_for, waiting_for);
+        match (before, waiting_for) {
+            (WaitingFor::Frames(_), WaitingFor::Frames(_)) => {}
+            (_, WaitingFor::Frames(_)) => self.frames.push_back(self.table, index),
+            (_, WaitingFor::Block(_)) => {
+                list.expect("a block wait needs the frame's wait list")
+                    .push_back(self.table, index);
             }
-            (_, Place::Nowhere | Place::Commit) => {}
+            (_, WaitingFor::Nothing | WaitingFor::Commit) => {}
         }
     }
 
-    /// Moves a request that waits for frames to the front.
+    /// Moves a request to the head of the frame queue.
     pub(super) fn promote(&mut self, index: u32) {
         self.frames.remove(self.table, index);
         self.frames.push_front(self.table, index);
     }
 
-    /// Takes the request out of the queue for frames.
+    /// Removes the request from the frame queue.
     pub(super) fn leave_frames(&mut self, request: RequestId) {
         self.frames.remove(self.table, request.index);
         let waiter = self.waiter(request);
-        (waiter.place, waiter.called) = (Place::Nowhere, false);
+        (waiter.waiting_for, waiter.signaled) = (WaitingFor::Nothing, false);
     }
 
-    /// Forgets that the request is to be woken, why what it waited for failed, and that it ran
-    /// short of frames.
-    pub(super) fn hush(&mut self, request: RequestId) {
+    /// Clears the request's pending wakeup, its read error, and its frame ticket.
+    pub(super) fn clear_wakeup(&mut self, request: RequestId) {
         let waiter = self.waiter(request);
         (waiter.woken, waiter.failure, waiter.ticket) = (false, None, 0);
     }
 
-    /// Calls the first that waits for frames, if there are as many as it wants.
-    pub(super) fn call_frames(&mut self, idle: u32) {
+    /// Wakes the head of the frame queue if enough frames are idle.
+    pub(super) fn wake_frame_waiter(&mut self, idle: u32) {
         let Some(index) = self.frames.front() else { return };
         let waiter = &mut self.table[index as usize];
-        if matches!(waiter.place, Place::Frames(want) if want <= idle) && !waiter.called {
-            waiter.called = true;
+        if matches!(waiter.waiting_for, WaitingFor::Frames(want) if want <= idle)
+            && !waiter.signaled
+        {
+            waiter.signaled = true;
             self.wake(index);
         }
     }
 
-    /// Whether a request waits for a commit.
+    /// Returns true if any request is waiting for a commit.
     pub(super) fn wants_commit(&self) -> bool {
         self.commit_tickets > 0
     }
 
-    /// The request with the oldest ticket for a commit.
+    /// Returns the request with the oldest commit ticket.
     pub(super) fn first_for_commit(&self) -> Option<u32> {
         if self.commit_tickets == 0 {
             return None;
@@ -224,39 +233,41 @@ impl<'m> Waiters<'m> {
         tickets.min_by_key(|(_, waiter)| waiter.commit_ticket).map(|(at, _)| at as u32)
     }
 
-    /// The request waits for a commit, with the ticket it has or a new one.
+    /// Makes the request wait for a commit. It keeps its ticket if it has one.
     pub(super) fn put_for_commit(&mut self, request: RequestId) {
-        self.put(request, Place::Commit, None);
+        self.put(request, WaitingFor::Commit, None);
         self.tickets += 1;
         let ticket = self.tickets;
         let waiter = self.waiter(request);
-        waiter.commit_called = false;
+        waiter.commit_signaled = false;
         if waiter.commit_ticket == 0 {
             waiter.commit_ticket = ticket;
             self.commit_tickets += 1;
         }
     }
 
-    /// Takes the request's ticket for a commit away. Whether it had one.
+    /// Removes the request's commit ticket. Returns true if it had one.
     pub(super) fn leave_commit(&mut self, request: RequestId) -> bool {
         let waiter = self.waiter(request);
-        waiter.commit_called = false;
+        waiter.commit_signaled = false;
         let had = core::mem::take(&mut waiter.commit_ticket) > 0;
         self.commit_tickets -= u32::from(had);
         had
     }
 
-    /// Calls the first that waits for a commit.
-    pub(super) fn call_commit(&mut self) {
+    /// Wakes the head of the commit queue.
+    pub(super) fn wake_commit_waiter(&mut self) {
         let Some(index) = self.first_for_commit() else { return };
         let waiter = &mut self.table[index as usize];
-        if !core::mem::replace(&mut waiter.commit_called, true) && waiter.place == Place::Commit {
-            waiter.place = Place::Nowhere;
+        if !core::mem::replace(&mut waiter.commit_signaled, true)
+            && waiter.waiting_for == WaitingFor::Commit
+        {
+            waiter.waiting_for = WaitingFor::Nothing;
             self.wake(index);
         }
     }
 
-    /// Gives the request a ticket, and tells whether it is the senior.
+    /// Gives the request a frame ticket if it has none. Returns true if it is the senior.
     pub(super) fn is_senior(&mut self, request: RequestId) -> bool {
         if self.waiter(request).ticket == 0 {
             self.tickets += 1;
@@ -265,12 +276,12 @@ impl<'m> Waiters<'m> {
         *self.senior.get_or_insert(request.index) == request.index
     }
 
-    /// The request with the oldest ticket becomes the senior.
-    pub(super) fn elect(&mut self) {
+    /// Makes the request with the oldest frame ticket the senior.
+    pub(super) fn choose_senior(&mut self) {
         let tickets = self.table.iter().enumerate().filter(|(_, waiter)| waiter.ticket > 0);
         self.senior = tickets.min_by_key(|(_, waiter)| waiter.ticket).map(|(at, _)| at as u32);
         if let Some(index) = self.senior
-            && matches!(self.table[index as usize].place, Place::Frames(_))
+            && matches!(self.table[index as usize].waiting_for, WaitingFor::Frames(_))
         {
             self.promote(index);
         }
