@@ -1,11 +1,10 @@
-//! Changing a node: the slotted page's side of an update.
+//! In-place modification of one node, which is a slotted page.
 //!
 //! # Invariants
 //!
-//! * Callers make sure that what they add fits ([`fits`]); nothing here can fail.
-//! * Items move only when a node has the room but not in one piece: then it is rebuilt from a copy.
-//!
-//! What this module deliberately doesn't know: trees, references, commits.
+//! * Callers check that a new item fits ([`fits`]), so no function here can fail.
+//! * Items move only when a node has enough free space but it is fragmented. The node is then
+//!   compacted from a copy.
 
 use crate::format::block::BlockHeader;
 use crate::format::btree::{NODE_BYTES, Node, NodeHeader, NodeItemHeader, SLOTS_AT, item_cost};
@@ -16,13 +15,13 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 const SLOT_BYTES: usize = size_of::<U16>();
 
-/// A node of the open commit, and room for a copy of it.
+/// A node of the open commit, and a scratch block for compacting it.
 pub(super) struct NodeMut<'b> {
     block: &'b mut Block,
     scratch: &'b mut Block,
 }
 
-/// Whether an item of this cost fits into the node as it is.
+/// Returns true if the node has enough free space for an item of `cost` bytes.
 pub(super) fn fits(node: &Node<'_>, cost: usize) -> bool {
     node.bytes_used() + cost <= NODE_BYTES
 }
@@ -40,7 +39,7 @@ impl<'b> NodeMut<'b> {
         Node::new(self.block)
     }
 
-    /// Makes it an empty node.
+    /// Initializes an empty node.
     pub(super) fn init(&mut self, kind: u8, level: u8) {
         *self.header() = NodeHeader {
             block: BlockHeader::new_zeroed(),
@@ -53,7 +52,7 @@ impl<'b> NodeMut<'b> {
         };
     }
 
-    /// Adds an item, which must fit, before the one at `index`.
+    /// Inserts an item at `index`. It must fit.
     pub(super) fn insert(&mut self, index: usize, key: &[u8], value: &[u8]) {
         let bytes = size_of::<NodeItemHeader>() + key.len() + value.len();
         let (count, heap) = (self.node().count(), self.node().heap());
@@ -98,14 +97,14 @@ impl<'b> NodeMut<'b> {
         }
     }
 
-    /// Replaces the value of an item by one of the same length.
+    /// Replaces the value of an item with one of the same length.
     pub(super) fn overwrite(&mut self, index: usize, value: &[u8]) {
         let offset = self.node().offset(index);
         let at = offset + size_of::<NodeItemHeader>() + self.node().key(index).len();
         self.block.0[at..][..value.len()].copy_from_slice(value);
     }
 
-    /// Adds copies of another node's items before the item at `index`; they must fit.
+    /// Inserts copies of another node's items at `index`. They must fit.
     pub(super) fn copy_from(&mut self, index: usize, from: &Node<'_>, range: Range<usize>) {
         for (at, of) in range.enumerate() {
             let (key, value) = from.item(of);
@@ -113,7 +112,7 @@ impl<'b> NodeMut<'b> {
         }
     }
 
-    /// Closes the holes.
+    /// Defragments the node.
     fn compact(&mut self) {
         self.scratch.0.copy_from_slice(&self.block.0);
         let old = Node::new(self.scratch);
@@ -133,7 +132,7 @@ impl<'b> NodeMut<'b> {
     }
 }
 
-/// Bytes an item takes of a leaf.
+/// Returns the number of bytes that an item occupies in a leaf.
 pub(super) fn cost(key: &[u8], value: &[u8]) -> usize {
     item_cost(key.len(), value.len())
 }

@@ -1,7 +1,7 @@
-//! A node without a network: restartable requests, a cache, a simulated disk and commits, driven in
-//! an order drawn from a seed. For the tests of everything that lives in trees.
+//! A test rig for all code that stores data in btrees. It is a node without a network: restartable
+//! requests, a cache, a simulated disk and commits, driven in a seeded random order.
 //!
-//! The rig plays the parts that are not under test in the simplest way: free blocks are a set, a
+//! The parts that are not under test are modelled as simply as possible: free blocks are a set, a
 //! root is a clone of the world, and a commit is durable when its last block is written.
 
 extern crate std;
@@ -47,7 +47,7 @@ impl Rng {
     }
 }
 
-/// What has been written, and nothing else.
+/// A simulated disk that stores only the blocks that were written.
 #[derive(Clone, Default)]
 pub(crate) struct Disk(pub(crate) BTreeMap<u64, Block>);
 
@@ -57,7 +57,7 @@ impl Disk {
     }
 }
 
-/// Carves something from memory that is never given back.
+/// Carves a value from leaked memory.
 pub(crate) fn carve<T>(
     mut with: impl FnMut(&mut Arena<'static>) -> Result<T, crate::arena::ArenaFull>,
 ) -> T {
@@ -82,29 +82,29 @@ struct Slot<W> {
     request: RequestId,
     phase: Phase,
     op: Option<Op<W>>,
-    /// What the requester calls it.
+    /// The caller's id for the request.
     name: u64,
     runs: u32,
 }
 
-/// How a rig behaves.
+/// The configuration of a rig.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
     pub(crate) limits: Limits,
-    /// Blocks of the simulated device; addresses start at 1.
+    /// Size of the simulated device in blocks. Addresses start at 1.
     pub(crate) blocks: u64,
-    /// Blocks that each commit is given to write.
+    /// Number of blocks that each commit is given to write.
     pub(crate) commit_blocks: u64,
     pub(crate) chaos: bool,
-    /// One read in so many fails. 0: none.
+    /// One in this many reads fails; 0 for none.
     pub(crate) read_errors: u64,
-    /// One write in so many fails. 0: none.
+    /// One in this many writes fails; 0 for none.
     pub(crate) write_errors: u64,
-    /// Whether the device holds what was never written by us, so that free blocks don't add up.
+    /// True if the device was tampered with, so that the free block accounting may be inconsistent.
     pub(crate) hostile: bool,
 }
 
-/// What survives a crash: the world and the free blocks as of the last commit.
+/// The state that survives a crash: the world and the free blocks as of the last commit.
 #[derive(Clone)]
 pub(crate) struct Durable<W> {
     pub(crate) world: W,
@@ -112,7 +112,7 @@ pub(crate) struct Durable<W> {
     pub(crate) number: u64,
 }
 
-/// What happened, so that a test which tests nothing shows.
+/// Event counts, used to detect a test that exercised nothing.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Counts {
     pub(crate) done: u64,
@@ -125,7 +125,7 @@ pub(crate) struct Counts {
     pub(crate) waits_block: u64,
 }
 
-/// See the module.
+/// The test rig. See the module documentation.
 pub(crate) struct Rig<W> {
     pub(crate) setup: Setup,
     pub(crate) rng: Rng,
@@ -134,24 +134,24 @@ pub(crate) struct Rig<W> {
     pub(crate) world: W,
     pub(crate) durable: Durable<W>,
     pub(crate) counts: Counts,
-    /// Requests that have finished, and how.
+    /// Finished requests and their results.
     pub(crate) finished: VecDeque<(u64, Result<(), Error>)>,
     slots: Vec<Slot<W>>,
-    flying: Vec<BlockRequest<'static>>,
-    /// Free blocks that the open commit doesn't have.
+    in_flight: Vec<BlockRequest<'static>>,
+    /// Free blocks that were not given to the open commit.
     free: BTreeSet<u64>,
     /// The world as of the commit being written.
     closing: Option<W>,
 }
 
 impl<W: Clone> Rig<W> {
-    /// A rig over an empty device.
+    /// Creates a rig on an empty device.
     pub(crate) fn new(setup: Setup, world: W, seed: u64) -> Rig<W> {
         let durable = Durable { world, free: (1..=setup.blocks).collect(), number: 0 };
         Rig::open(setup, Disk::default(), durable, seed)
     }
 
-    /// A rig that starts from what a crash has left.
+    /// Creates a rig from the state left by a crash.
     pub(crate) fn open(setup: Setup, disk: Disk, durable: Durable<W>, seed: u64) -> Rig<W> {
         let limits = setup.limits;
         assert_eq!(limits.validate(), Ok(()));
@@ -177,14 +177,14 @@ impl<W: Clone> Rig<W> {
             counts: Counts::default(),
             finished: VecDeque::new(),
             slots: slots.collect(),
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             closing: None,
         };
         rig.open_commit();
         rig
     }
 
-    /// Starts a request, or hands it back when there is no place for it.
+    /// Starts a request, or returns it if no slot is free.
     pub(crate) fn offer(&mut self, name: u64, op: Op<W>) -> Option<Op<W>> {
         let Some(slot) = self.slots.iter_mut().find(|slot| slot.phase == Phase::Idle) else {
             return Some(op);
@@ -195,18 +195,18 @@ impl<W: Clone> Rig<W> {
         None
     }
 
-    /// Starts a request, if there is a place for it.
+    /// Starts a request. Returns false if no slot is free.
     pub(crate) fn submit(&mut self, name: u64, op: Op<W>) -> bool {
         self.offer(name, op).is_none()
     }
 
-    /// Whether every request has finished.
+    /// Returns true if every request has finished.
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.iter().all(|slot| slot.phase == Phase::Idle)
     }
 
-    /// Does one thing: runs a request, completes a transfer, or goes on with a commit. Panics if
-    /// there is nothing to do and a request waits: a wake-up was lost.
+    /// Performs one action: runs a request, completes an I/O, or advances a commit. Panics if there
+    /// is nothing to do while a request waits, which means that a wakeup was lost.
     pub(crate) fn turn(&mut self) {
         self.take_turn();
         if self.rng.one_in(8) {
@@ -221,7 +221,7 @@ impl<W: Clone> Rig<W> {
         if self.rng.one_in(2) && self.complete_one() {
             return;
         }
-        if self.go_on_with_commit() || self.run_one() || self.complete_one() {
+        if self.advance_commit() || self.run_one() || self.complete_one() {
             return;
         }
         if self.cache.is_commit_wanted() || self.rng.one_in(4) && !self.cache.is_unchanged() {
@@ -231,14 +231,14 @@ impl<W: Clone> Rig<W> {
         assert!(self.is_idle(), "nothing is in flight, but {waits:?}");
     }
 
-    /// Turns until every request has finished.
+    /// Runs until every request has finished.
     pub(crate) fn settle(&mut self) {
         while !self.is_idle() {
             self.turn();
         }
     }
 
-    /// Commits all there is and waits until it is durable.
+    /// Commits all changes and waits until they are durable.
     pub(crate) fn commit(&mut self) {
         while self.closing.is_some() {
             self.turn();
@@ -249,7 +249,7 @@ impl<W: Clone> Rig<W> {
         }
     }
 
-    /// Begins to write the open commit, unless the one before still is.
+    /// Starts writing the open commit, unless the previous one is still being written.
     pub(crate) fn start_commit(&mut self) {
         if self.closing.is_none() {
             self.begin_commit();
@@ -267,7 +267,7 @@ impl<W: Clone> Rig<W> {
         let slot = slot.unwrap();
         let op = slot.op.as_mut().unwrap();
         slot.runs += 1;
-        assert!(slot.runs < 60_000, "a request is run again and again");
+        assert!(slot.runs < 60_000, "a request is restarted endlessly");
         let result = match op(&mut self.world, &mut self.cache, &mut slot.pins) {
             Err(Stop::Wait(wait)) => {
                 match wait {
@@ -294,7 +294,7 @@ impl<W: Clone> Rig<W> {
     fn wake(&mut self) {
         while let Some(request) = self.cache.poll_wake() {
             let slot = &mut self.slots[request.index as usize];
-            assert_eq!(slot.request, request, "woken after its end");
+            assert_eq!(slot.request, request, "woken after it finished");
             assert!(matches!(slot.phase, Phase::Waiting(_)), "woken without having waited");
             slot.phase = Phase::Ready;
             self.counts.wakes += 1;
@@ -303,13 +303,13 @@ impl<W: Clone> Rig<W> {
 
     fn complete_one(&mut self) -> bool {
         while let Some(request) = self.cache.poll_transfer() {
-            self.flying.push(request);
+            self.in_flight.push(request);
         }
-        if self.flying.is_empty() {
+        if self.in_flight.is_empty() {
             return false;
         }
-        let at = self.rng.below(self.flying.len() as u64) as usize;
-        let BlockRequest { tag, mut op } = self.flying.swap_remove(at);
+        let at = self.rng.below(self.in_flight.len() as u64) as usize;
+        let BlockRequest { tag, mut op } = self.in_flight.swap_remove(at);
         let fails = |one_in, rng: &mut Rng| one_in > 0 && rng.one_in(one_in);
         let result = match &mut op {
             BlockOp::Read(_, _) if fails(self.setup.read_errors, &mut self.rng) => {
@@ -339,7 +339,7 @@ impl<W: Clone> Rig<W> {
         self.closing = Some(self.world.clone());
     }
 
-    fn go_on_with_commit(&mut self) -> bool {
+    fn advance_commit(&mut self) -> bool {
         if self.closing.is_none() {
             return false;
         }
@@ -358,14 +358,14 @@ impl<W: Clone> Rig<W> {
         }
     }
 
-    /// The commit is durable: what it freed and what it didn't use is free, and the next one opens.
+    /// Finishes a durable commit: releases its freed and unused blocks, and opens the next commit.
     fn end_commit(&mut self) {
         let space = self.cache.space();
         let hostile = self.setup.hostile;
         assert!(space.freed().is_sorted_by(|a, b| a.end() < b.start()));
         while let Some(extent) = space.pop_unused().or_else(|| space.pop_freed()) {
             for blkno in extent.start().0..extent.end().0 {
-                assert!(self.free.insert(blkno) || hostile, "free twice");
+                assert!(self.free.insert(blkno) || hostile, "double free");
             }
         }
         assert_eq!(space.available(), 0);
@@ -383,7 +383,7 @@ impl<W: Clone> Rig<W> {
             if left == 0 {
                 break;
             }
-            // Short extents from random places, then the longest there are.
+            // Short extents from random places first, then the longest extents available.
             let run = if nth < extents / 2 {
                 let from = self.rng.below(self.setup.blocks) + 1;
                 let most = 1 + self.rng.below(8);
@@ -400,7 +400,7 @@ impl<W: Clone> Rig<W> {
         self.cache.open_commit(self.durable.number + 1, Margin::default());
     }
 
-    /// Rows of free blocks from this one on: the first block and how many.
+    /// Returns the free extents from block `from` on, as first block and length.
     fn free_runs(&self, from: u64) -> impl Iterator<Item = (u64, u64)> {
         let mut free = self.free.range(from..).copied().peekable();
         core::iter::from_fn(move || {
@@ -413,13 +413,13 @@ impl<W: Clone> Rig<W> {
         })
     }
 
-    /// What a crash leaves: the last durable world, and a disk that some of the writes in flight
-    /// have reached.
+    /// Simulates a crash. Returns the last durable world, and a disk that a random subset of the
+    /// writes in flight has reached.
     pub(crate) fn crash(mut self) -> (Disk, Durable<W>) {
         while let Some(request) = self.cache.poll_transfer() {
-            self.flying.push(request);
+            self.in_flight.push(request);
         }
-        for request in self.flying {
+        for request in self.in_flight {
             if let BlockOp::Write(blkno, buffer) = request.op
                 && self.rng.one_in(2)
             {

@@ -1,4 +1,4 @@
-//! Trees against a map, a simulated disk and malice.
+//! Tests of btrees against a model map, on a simulated disk, and with corrupt nodes.
 
 extern crate std;
 
@@ -36,7 +36,7 @@ impl World {
     }
 }
 
-/// The n-th key: of any length, often sharing its beginning with others.
+/// Returns the n-th key. Keys vary in length and often share a prefix.
 fn key(n: u64) -> Vec<u8> {
     let mut rng = Rng(n / 3);
     let len = 1 + rng.below(KEY_BYTES_MAX as u64 - 3) as usize;
@@ -46,7 +46,7 @@ fn key(n: u64) -> Vec<u8> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum UpdateKind {
     Insert,
     Replace,
     Put,
@@ -56,18 +56,19 @@ enum What {
 #[derive(Clone, Debug)]
 struct Update {
     tree: usize,
-    what: What,
+    what: UpdateKind,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-/// Checks what a plan says about an update against the model: whether it will be done.
+/// Checks the result of planning an update against the model. Returns true if the update will be
+/// applied.
 fn expect_planned(update: &Update, model: &Model, result: Result<(), Stop>) -> Result<bool, Stop> {
     let held = model.contains_key(&update.key);
     let expected = match update.what {
-        What::Insert if held => Err(Error::Exists),
-        What::Replace | What::Delete if !held => Err(Error::NotFound),
-        What::Insert | What::Replace | What::Delete | What::Put => Ok(()),
+        UpdateKind::Insert if held => Err(Error::Exists),
+        UpdateKind::Replace | UpdateKind::Delete if !held => Err(Error::NotFound),
+        UpdateKind::Insert | UpdateKind::Replace | UpdateKind::Delete | UpdateKind::Put => Ok(()),
     };
     match (result, expected) {
         (Ok(()), Ok(())) => Ok(true),
@@ -79,7 +80,7 @@ fn expect_planned(update: &Update, model: &Model, result: Result<(), Stop>) -> R
     }
 }
 
-/// A request that changes the trees and the model alike.
+/// Returns a request that applies the same updates to the trees and the model.
 fn updates(batch: Vec<Update>, order: u64) -> Op<World> {
     Box::new(move |world, cache, pins| {
         let mut plan = cache.plan();
@@ -88,10 +89,10 @@ fn updates(batch: Vec<Update>, order: u64) -> Op<World> {
             let (tree, bytes) = (&world.trees[update.tree], update.value.len());
             let key = &update.key;
             let result = match update.what {
-                What::Insert => tree.plan_insert(key, bytes, &mut plan, cache, pins),
-                What::Replace => tree.plan_replace(key, bytes, &mut plan, cache, pins),
-                What::Put => tree.plan_put(key, bytes, &mut plan, cache, pins),
-                What::Delete => tree.plan_delete(key, &mut plan, cache, pins),
+                UpdateKind::Insert => tree.plan_insert(key, bytes, &mut plan, cache, pins),
+                UpdateKind::Replace => tree.plan_replace(key, bytes, &mut plan, cache, pins),
+                UpdateKind::Put => tree.plan_put(key, bytes, &mut plan, cache, pins),
+                UpdateKind::Delete => tree.plan_delete(key, &mut plan, cache, pins),
             };
             if expect_planned(update, &world.models[update.tree], result)? {
                 todo.push(update);
@@ -100,7 +101,7 @@ fn updates(batch: Vec<Update>, order: u64) -> Op<World> {
         let mut update = cache.reserve(&plan, pins)?;
         Rng(order).shuffle(&mut todo);
         for Update { tree, what, key, value } in todo {
-            if *what == What::Delete {
+            if *what == UpdateKind::Delete {
                 world.trees[*tree].delete(key, &mut update, cache);
                 world.models[*tree].remove(key);
             } else {
@@ -116,7 +117,7 @@ fn owned(item: Item<'_>) -> (Vec<u8>, Vec<u8>) {
     (item.key.to_vec(), item.value.to_vec())
 }
 
-/// A request that looks at a key and its neighbours and compares them with the model.
+/// Returns a request that looks up a key and its neighbours and compares them with the model.
 fn reads(tree: usize, key: Vec<u8>) -> Op<World> {
     Box::new(move |world, cache, pins| {
         let (of, model) = (&world.trees[tree], &world.models[tree]);
@@ -144,7 +145,8 @@ fn reads(tree: usize, key: Vec<u8>) -> Op<World> {
     })
 }
 
-/// A job that goes over a whole tree and back again, restarting by key; others change it meanwhile.
+/// Returns a job that scans a whole tree forwards and backwards, restarting by key, while other
+/// requests modify it.
 fn scan(tree: usize) -> Op<World> {
     let (mut forward, mut at) = (true, Vec::new());
     Box::new(move |world, cache, pins| {
@@ -172,7 +174,7 @@ fn scan(tree: usize) -> Op<World> {
     })
 }
 
-/// A key just below this one, among those that occur.
+/// Returns a key just below `key`, with no generated key in between.
 fn below(key: &[u8]) -> Vec<u8> {
     let mut below = key.to_vec();
     match below.pop() {
@@ -185,9 +187,9 @@ fn below(key: &[u8]) -> Vec<u8> {
     }
 }
 
-/// What a walk over the disk alone finds.
+/// The result of walking a tree directly on the disk.
 #[derive(Default)]
-struct Census {
+struct TreeStats {
     blocks: BTreeSet<u64>,
     items: Model,
     leaves: usize,
@@ -195,13 +197,13 @@ struct Census {
     underfull: usize,
 }
 
-fn census(disk: &Disk, tree: &Tree) -> Census {
-    let mut census = Census::default();
+fn tree_stats(disk: &Disk, tree: &Tree) -> TreeStats {
+    let mut stats = TreeStats::default();
     let TreeRoot { node, height, .. } = tree.root();
     if height > 0 {
-        visit(disk, tree.kind(), node, height - 1, (None, None), &mut census);
+        visit(disk, tree.kind(), node, height - 1, (None, None), &mut stats);
     }
-    census
+    stats
 }
 
 type Bounds<'k> = (Option<&'k [u8]>, Option<&'k [u8]>);
@@ -212,13 +214,13 @@ fn visit(
     at: BlockRef,
     level: u8,
     range: Bounds<'_>,
-    census: &mut Census,
+    stats: &mut TreeStats,
 ) {
     let block = disk.read(at.blkno());
     let promise = Promise { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
     assert_eq!(open(&block, &VOLUME, &promise), Ok(()));
     assert_eq!(parse(&block), Ok(()));
-    assert!(census.blocks.insert(at.blkno().0), "referred to twice");
+    assert!(stats.blocks.insert(at.blkno().0), "referred to twice");
     let node = Node::new(&block);
     assert_eq!((node.kind(), node.level()), (kind.0, level));
     for index in 0..node.count() {
@@ -228,35 +230,36 @@ fn visit(
             assert!(range.1.is_none_or(|high| key < high));
         }
         if level == 0 {
-            assert_eq!(census.items.insert(key.to_vec(), value.to_vec()), None);
+            assert_eq!(stats.items.insert(key.to_vec(), value.to_vec()), None);
         } else {
             let low = if index > 0 { Some(key) } else { range.0 };
             let high = (index + 1 < node.count()).then(|| node.key(index + 1)).or(range.1);
-            visit(disk, kind, node.child(index), level - 1, (low, high), census);
+            visit(disk, kind, node.child(index), level - 1, (low, high), stats);
         }
     }
     if level == 0 {
-        census.leaves += 1;
-        census.bytes += node.bytes_used();
-        census.underfull += usize::from(node.bytes_used() < NODE_BYTES / 4);
+        stats.leaves += 1;
+        stats.bytes += node.bytes_used();
+        stats.underfull += usize::from(node.bytes_used() < NODE_BYTES / 4);
     }
 }
 
-/// Everything that must hold of what a commit has left behind.
+/// Checks a durable commit: the trees match their models, and each block is accounted for exactly
+/// once.
 fn check_durable(disk: &Disk, durable: &Durable<World>, blocks: u64) {
     let mut seen = durable.free.clone();
     for (tree, model) in durable.world.trees.iter().zip(&durable.world.models) {
-        let census = census(disk, tree);
-        assert_eq!(&census.items, model);
-        for blkno in census.blocks {
+        let stats = tree_stats(disk, tree);
+        assert_eq!(&stats.items, model);
+        for blkno in stats.blocks {
             assert!(seen.insert(blkno), "block {blkno} is in two places");
         }
     }
-    assert!(seen.iter().copied().eq(1..=blocks), "a block is in no place");
+    assert!(seen.iter().copied().eq(1..=blocks), "a block was leaked");
 }
 
 fn limits(updates: u32, height: u32, slack: &mut dyn FnMut() -> u32, requests: u32) -> Limits {
-    // A tree of this height needs less than the tallest one.
+    // A tree of this height needs fewer pins than one of the maximum height.
     let pins = (updates * (3 * height - 2)).max(2 * height) + slack();
     let creates = updates * (height + 1);
     let dirty = pins + creates + slack();
@@ -280,17 +283,17 @@ fn setup(rng: &mut Rng, updates: u32) -> Setup {
     }
 }
 
-/// What kinds of things a run does, and how often: changes every few hundred operations.
-struct Mood {
+/// The mix of operations in a run. It changes every few hundred operations.
+struct Workload {
     keys: u64,
     deletes: u64,
     batch: u64,
     value_bytes: u64,
 }
 
-impl Mood {
-    fn draw(rng: &mut Rng, updates: u32) -> Mood {
-        Mood {
+impl Workload {
+    fn draw(rng: &mut Rng, updates: u32) -> Workload {
+        Workload {
             keys: [5, 60, 700, 2500][rng.below(4) as usize],
             deletes: [10, 50, 90][rng.below(3) as usize],
             batch: 1 + rng.below(u64::from(updates)),
@@ -315,9 +318,10 @@ impl Mood {
                 continue;
             }
             let what = if rng.below(100) < self.deletes {
-                What::Delete
+                UpdateKind::Delete
             } else {
-                [What::Insert, What::Replace, What::Put, What::Put][rng.below(4) as usize]
+                [UpdateKind::Insert, UpdateKind::Replace, UpdateKind::Put, UpdateKind::Put]
+                    [rng.below(4) as usize]
             };
             let value = std::vec![rng.next() as u8; rng.below(self.value_bytes) as usize];
             batch.push(Update { tree, what, key, value });
@@ -326,18 +330,19 @@ impl Mood {
     }
 }
 
-fn story(seed: u64, ops: u64) -> Counts {
+fn random_run(seed: u64, ops: u64) -> Counts {
     let mut rng = Rng(seed);
     let updates = [1, 1, 2, 5, UPDATES_MAX][rng.below(5) as usize];
     let setup = setup(&mut rng, updates);
     let mut rig = Rig::new(setup, World::new(3), rng.next());
-    let mut mood = Mood { keys: 2500, deletes: 5, batch: u64::from(updates), value_bytes: 897 };
+    let mut workload =
+        Workload { keys: 2500, deletes: 5, batch: u64::from(updates), value_bytes: 897 };
     let mut submitted = 0;
     while submitted < ops {
         if rng.one_in(1500) {
-            mood = Mood::draw(&mut rng, updates);
+            workload = Workload::draw(&mut rng, updates);
         }
-        if rng.one_in(2) && rig.submit(submitted, mood.op(3, &mut rng)) {
+        if rng.one_in(2) && rig.submit(submitted, workload.op(3, &mut rng)) {
             submitted += 1;
         }
         rig.turn();
@@ -366,19 +371,19 @@ proptest! {
         ..Default::default()
     })]
 
-    /// Whatever the order of completions, commits and crashes: trees are what the model is.
+    /// The trees match their models for any order of completions, commits and crashes.
     #[test]
-    fn trees_equal_their_models(seed in any::<u64>()) {
-        story(seed, 6000);
+    fn trees_match_their_models(seed in any::<u64>()) {
+        random_run(seed, 6000);
     }
 }
 
-/// The knobs of a story are worth something: each kind of wait was seen, and trees of three levels.
+/// Coverage check: the random runs reach each kind of wait.
 #[test]
-fn stories_are_eventful() {
+fn random_runs_reach_every_kind_of_wait() {
     let mut sum = Counts::default();
     for seed in 0..12 {
-        let counts = story(seed, 6000);
+        let counts = random_run(seed, 6000);
         sum.waits_frame += counts.waits_frame;
         sum.waits_commit += counts.waits_commit;
         sum.waits_block += counts.waits_block;
@@ -386,11 +391,11 @@ fn stories_are_eventful() {
         sum.wakes += counts.wakes;
     }
     assert!(sum.waits_frame > 100 && sum.waits_commit > 1000 && sum.waits_block > 1000, "{sum:?}");
-    // Each wake-up answers one wait, and no wait is answered twice.
+    // Each wakeup ends one wait, and no wait is woken twice.
     assert!(sum.wakes <= sum.waits_frame + sum.waits_commit + sum.waits_block, "{sum:?}");
 }
 
-fn roomy(seed: u64) -> Setup {
+fn generous_setup(seed: u64) -> Setup {
     let (updates, mut rng) = (4, Rng(seed));
     let pins = updates * PINS_PER_UPDATE;
     let creates = updates * CREATES_PER_UPDATE;
@@ -408,7 +413,7 @@ fn roomy(seed: u64) -> Setup {
     }
 }
 
-/// Runs these operations, as many at once as there are requests.
+/// Runs these operations with as much concurrency as there are request slots.
 fn run_all(rig: &mut Rig<World>, ops: impl IntoIterator<Item = Op<World>>) {
     for op in ops {
         let mut op = Some(op);
@@ -420,14 +425,14 @@ fn run_all(rig: &mut Rig<World>, ops: impl IntoIterator<Item = Op<World>>) {
     rig.settle();
 }
 
-fn single(what: What, key: Vec<u8>, bytes: usize) -> Op<World> {
+fn single(what: UpdateKind, key: Vec<u8>, bytes: usize) -> Op<World> {
     let value = std::vec![key[0]; bytes];
     updates(std::vec![Update { tree: 0, what, key, value }], 0)
 }
 
 #[test]
-fn a_tall_tree_grows_and_goes() {
-    let mut rig = Rig::new(roomy(1), World::new(1), 1);
+fn tall_tree_grows_and_shrinks_to_empty() {
+    let mut rig = Rig::new(generous_setup(1), World::new(1), 1);
     let mut keys: Vec<Vec<u8>> = (0..9000u64)
         .map(|n| {
             let mut key = std::vec![b'k'; KEY_BYTES_MAX - 8];
@@ -435,20 +440,23 @@ fn a_tall_tree_grows_and_goes() {
             key
         })
         .collect();
-    run_all(&mut rig, keys.iter().map(|key| single(What::Insert, key.clone(), VALUE_BYTES_MAX)));
+    run_all(
+        &mut rig,
+        keys.iter().map(|key| single(UpdateKind::Insert, key.clone(), VALUE_BYTES_MAX)),
+    );
     rig.commit();
     assert!(rig.finished.iter().all(|(_, result)| result.is_ok()));
     assert!(rig.world.trees[0].root().height >= 4);
     check_durable(&rig.disk, &rig.durable, rig.setup.blocks);
-    let full = census(&rig.disk, &rig.world.trees[0]);
+    let full = tree_stats(&rig.disk, &rig.world.trees[0]);
     assert!(full.bytes / full.leaves > NODE_BYTES / 2, "leaves are half full at least, on average");
     rig.rng.clone().shuffle(&mut keys);
     for half in keys.chunks(keys.len() / 2) {
-        run_all(&mut rig, half.iter().map(|key| single(What::Delete, key.clone(), 0)));
+        run_all(&mut rig, half.iter().map(|key| single(UpdateKind::Delete, key.clone(), 0)));
         rig.commit();
         check_durable(&rig.disk, &rig.durable, rig.setup.blocks);
-        let census = census(&rig.disk, &rig.world.trees[0]);
-        assert_eq!(census.underfull, 0, "single deletions leave no leaf underfull");
+        let stats = tree_stats(&rig.disk, &rig.world.trees[0]);
+        assert_eq!(stats.underfull, 0, "single deletions leave no leaf underfull");
     }
     assert!(rig.world.trees[0].is_empty());
     assert_eq!(rig.world.trees[0].root(), TreeRoot::EMPTY);
@@ -456,28 +464,28 @@ fn a_tall_tree_grows_and_goes() {
 
 #[test]
 fn ascending_keys_fill_the_leaves() {
-    let mut rig = Rig::new(roomy(2), World::new(1), 2);
+    let mut rig = Rig::new(generous_setup(2), World::new(1), 2);
     for n in 0..3000u32 {
-        run_all(&mut rig, [single(What::Insert, n.to_be_bytes().to_vec(), 50)]);
+        run_all(&mut rig, [single(UpdateKind::Insert, n.to_be_bytes().to_vec(), 50)]);
     }
     rig.commit();
-    let census = census(&rig.disk, &rig.world.trees[0]);
-    assert!(census.bytes / census.leaves > NODE_BYTES * 9 / 10);
+    let stats = tree_stats(&rig.disk, &rig.world.trees[0]);
+    assert!(stats.bytes / stats.leaves > NODE_BYTES * 9 / 10);
 }
 
-/// A committed tree of a few hundred leaves.
-fn grown(seed: u64) -> Rig<World> {
-    let mut rig = Rig::new(roomy(seed), World::new(2), seed);
+/// Returns a rig with committed trees of a few hundred leaves.
+fn populated(seed: u64) -> Rig<World> {
+    let mut rig = Rig::new(generous_setup(seed), World::new(2), seed);
     let insert = |n| {
         let (tree, value) = ((n % 2) as usize, std::vec![n as u8; (n * 7 % 700) as usize]);
-        updates(std::vec![Update { tree, what: What::Put, key: key(n), value }], 0)
+        updates(std::vec![Update { tree, what: UpdateKind::Put, key: key(n), value }], 0)
     };
     run_all(&mut rig, (0..1500).map(insert));
     rig.commit();
     rig
 }
 
-/// Opens what a rig has left after something has been done to its device.
+/// Crashes a rig, applies `harm` to its device, and reopens it.
 fn reopen(rig: Rig<World>, seed: u64, harm: impl FnOnce(&mut Disk, &mut Rng)) -> Rig<World> {
     let setup = Setup { hostile: true, ..rig.setup };
     let (mut disk, durable) = rig.crash();
@@ -485,7 +493,7 @@ fn reopen(rig: Rig<World>, seed: u64, harm: impl FnOnce(&mut Disk, &mut Rng)) ->
     Rig::open(setup, disk, durable, seed)
 }
 
-/// Reads everything: each answer must be the model's, or say that exactly these blocks are corrupt.
+/// Reads every key. Each result must match the model, or report one of `blknos` as corrupt.
 fn expect_reported(rig: &mut Rig<World>, blknos: &[u64], whats: &[Corruption]) {
     rig.finished.clear();
     run_all(rig, (0..1500).map(|n| reads((n % 2) as usize, key(n))));
@@ -500,17 +508,17 @@ fn expect_reported(rig: &mut Rig<World>, blknos: &[u64], whats: &[Corruption]) {
             Err(error) => panic!("{error:?}"),
         }
     }
-    assert!(reported > 0, "nothing was noticed");
+    assert!(reported > 0, "no corruption was reported");
 }
 
 fn reachable(rig: &Rig<World>) -> Vec<u64> {
     let trees = rig.world.trees.iter();
-    trees.flat_map(|tree| census(&rig.disk, tree).blocks).collect()
+    trees.flat_map(|tree| tree_stats(&rig.disk, tree).blocks).collect()
 }
 
 #[test]
 fn flipped_bits_are_reported_with_their_address() {
-    let mut rig = grown(3);
+    let mut rig = populated(3);
     let blocks = reachable(&rig);
     for seed in 0..20 {
         let blkno = blocks[Rng(seed).below(blocks.len() as u64) as usize];
@@ -528,7 +536,7 @@ fn flipped_bits_are_reported_with_their_address() {
 
 #[test]
 fn exchanged_stale_and_lost_blocks_are_reported() {
-    let mut rig = grown(4);
+    let mut rig = populated(4);
     let blocks = reachable(&rig);
     let (a, b, c) = (blocks[3], blocks[40], blocks[50]);
     let good = rig.disk.clone();
@@ -550,8 +558,8 @@ fn exchanged_stale_and_lost_blocks_are_reported() {
     expect_reported(&mut rig, &[c], &[Corruption::Checksum]);
 }
 
-/// Does one malicious thing to a node, and seals it again.
-fn maim(disk: &mut Disk, blocks: &[u64], rng: &mut Rng) {
+/// Corrupts one node and reseals it with a valid checksum.
+fn corrupt_node(disk: &mut Disk, blocks: &[u64], rng: &mut Rng) {
     let blkno = blocks[rng.below(blocks.len() as u64) as usize];
     let mut block = disk.read(BlockNo(blkno));
     if parse(&block).is_err() {
@@ -571,12 +579,12 @@ fn maim(disk: &mut Disk, blocks: &[u64], rng: &mut Rng) {
         2 if level == 0 => page.remove(0..count),
         2 => page.remove(1..count),
         3 | 4 if level > 0 => {
-            // A child becomes the child of two.
+            // Reference one child twice.
             let child = page.node().child(any(rng));
             page.overwrite(any(rng), zerocopy::IntoBytes::as_bytes(&child));
         }
         5 if level > 0 => {
-            // A reference to some other block, with the right version.
+            // Reference an unrelated block, with its correct version.
             let to = blocks[rng.below(blocks.len() as u64) as usize];
             let seq = crate::format::block::header(&disk.read(BlockNo(to))).seq.get();
             let child = BlockRef::new(BlockNo(to), seq);
@@ -599,7 +607,7 @@ fn maim(disk: &mut Disk, blocks: &[u64], rng: &mut Rng) {
     disk.0.insert(blkno, block);
 }
 
-/// As [`updates`], whatever the answers are.
+/// Like [`updates`], without checking the results against a model.
 fn unchecked(batch: Vec<Update>) -> Op<World> {
     Box::new(move |world, cache, pins| {
         let mut plan = cache.plan();
@@ -607,8 +615,8 @@ fn unchecked(batch: Vec<Update>) -> Op<World> {
         for update in &batch {
             let (tree, bytes) = (&world.trees[update.tree], update.value.len());
             let planned = match update.what {
-                What::Delete => tree.plan_delete(&update.key, &mut plan, cache, pins),
-                What::Insert | What::Replace | What::Put => {
+                UpdateKind::Delete => tree.plan_delete(&update.key, &mut plan, cache, pins),
+                UpdateKind::Insert | UpdateKind::Replace | UpdateKind::Put => {
                     tree.plan_put(&update.key, bytes, &mut plan, cache, pins)
                 }
             };
@@ -623,8 +631,8 @@ fn unchecked(batch: Vec<Update>) -> Op<World> {
         let mut update = cache.reserve(&plan, pins)?;
         for Update { tree, what, key, value } in todo {
             match what {
-                What::Delete => world.trees[*tree].delete(key, &mut update, cache),
-                What::Insert | What::Replace | What::Put => {
+                UpdateKind::Delete => world.trees[*tree].delete(key, &mut update, cache),
+                UpdateKind::Insert | UpdateKind::Replace | UpdateKind::Put => {
                     world.trees[*tree].put(key, value, &mut update, cache);
                 }
             }
@@ -640,26 +648,26 @@ proptest! {
         ..Default::default()
     })]
 
-    /// A device in the hands of somebody who can seal blocks: anything but a panic or a hang.
+    /// Corrupt nodes with valid checksums cause neither a panic nor a hang.
     #[test]
-    fn malice_is_survived(seed in any::<u64>()) {
-        static GROWN: OnceLock<(Disk, Durable<World>, Vec<u64>)> = OnceLock::new();
-        let (disk, durable, blocks) = GROWN.get_or_init(|| {
-            let rig = grown(5);
+    fn corrupt_nodes_with_valid_checksums_do_not_panic(seed in any::<u64>()) {
+        static POPULATED: OnceLock<(Disk, Durable<World>, Vec<u64>)> = OnceLock::new();
+        let (disk, durable, blocks) = POPULATED.get_or_init(|| {
+            let rig = populated(5);
             let blocks = reachable(&rig);
             (rig.disk, rig.durable, blocks)
         });
         let (mut disk, mut rng) = (disk.clone(), Rng(seed));
         for _ in 0..1 + rng.below(60) {
-            maim(&mut disk, blocks, &mut rng);
+            corrupt_node(&mut disk, blocks, &mut rng);
         }
-        let setup = Setup { hostile: true, ..roomy(5) };
+        let setup = Setup { hostile: true, ..generous_setup(5) };
         let mut rig = Rig::open(setup, disk, durable.clone(), seed);
         for _ in 0..300 {
             let near = rng.below(1500);
             let mut batch: Vec<Update> = Vec::new();
             for at in 0..1 + rng.below(3) {
-                let what = if rng.one_in(3) { What::Put } else { What::Delete };
+                let what = if rng.one_in(3) { UpdateKind::Put } else { UpdateKind::Delete };
                 let value = std::vec![7; rng.below(897) as usize];
                 let tree = rng.below(2) as usize;
                 batch.push(Update { tree, what, key: key(near + 2 * at), value });
@@ -668,9 +676,9 @@ proptest! {
         }
     }
 
-    /// Bytes of any kind are parsed or refused, and what was parsed can be looked at.
+    /// Arbitrary bytes are either rejected, or parse to a node that is safe to access.
     #[test]
-    fn parse_takes_anything(seed in any::<u64>(), edits in 1..40usize) {
+    fn parse_handles_arbitrary_bytes(seed in any::<u64>(), edits in 1..40usize) {
         let mut rng = Rng(seed);
         let mut block = Block(*include_bytes!("vectors/leaf.bin"));
         for _ in 0..edits {
@@ -687,7 +695,8 @@ proptest! {
     }
 }
 
-/// The golden node, with its address and version, holds these items and is made again from them.
+/// Checks that a golden node with this address and version holds `items`, and that encoding `items`
+/// reproduces it.
 fn golden(bytes: &[u8; 4096], at: BlockRef, level: u8, items: &[(&[u8], &[u8])]) {
     let golden = Block(*bytes);
     let promise = Promise { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
@@ -707,7 +716,7 @@ fn golden(bytes: &[u8; 4096], at: BlockRef, level: u8, items: &[(&[u8], &[u8])])
 }
 
 #[test]
-fn nodes_are_encoded_as_ever() {
+fn node_encoding_matches_golden_vectors() {
     let long: Vec<u8> = (0..896u32).map(|at| if at < 768 { at as u8 } else { 0 }).collect();
     let leaf: [(&[u8], &[u8]); 3] =
         [(b"apple", b"red"), (b"banana", b""), (&[b'c'; KEY_BYTES_MAX], &long)];
@@ -725,7 +734,7 @@ fn nodes_are_encoded_as_ever() {
 }
 
 #[test]
-fn roots_without_meaning_are_refused() {
+fn invalid_roots_are_rejected() {
     let node = BlockRef::new(BlockNo(1), 1);
     let open = |root: TreeRoot| Tree::open(TreeKind(1), &root).map(drop);
     let good = TreeRoot { node, height: 1, reserved: [0; 7] };

@@ -1,4 +1,4 @@
-//! Changing a tree: plans, and their application.
+//! Tree updates: planning and applying them.
 
 use super::node::{NodeMut, cost, fits};
 use super::walk::{Key, Path, Probe, Range, Step, node, owned};
@@ -14,32 +14,33 @@ use zerocopy::IntoBytes;
 const LEAF_BYTES_MIN: usize = NODE_BYTES / 4;
 /// An inner node with fewer items is underfull.
 const INNER_ITEMS_MIN: usize = INNER_ITEMS_MAX / 4;
-/// Siblings are merged if the result is no larger, so that the next insert doesn't split it again.
+/// Siblings are merged only if the result is at most this large, so that the next insert does not
+/// split it again.
 const LEAF_BYTES_MERGED: usize = NODE_BYTES * 3 / 4;
-/// As for leaves, in items.
+/// The same limit for inner nodes, in items.
 const INNER_ITEMS_MERGED: usize = INNER_ITEMS_MAX * 3 / 4;
 
-/// What becomes of a key, and with which value: one description for the plan and for what follows.
+/// An update of one key. The same value is used to plan the update and to apply it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Edit<'a> {
-    /// It is inserted, and must not be there: [`Error::Exists`].
+    /// Inserts the key. Fails with [`Error::Exists`] if it is present.
     Insert(&'a [u8]),
-    /// Its value is replaced, and it must be there: [`Error::NotFound`].
+    /// Replaces the key's value. Fails with [`Error::NotFound`] if it is absent.
     Replace(&'a [u8]),
-    /// It is inserted, or its value replaced.
+    /// Inserts the key, or replaces its value.
     Put(&'a [u8]),
-    /// It is deleted, and must be there: [`Error::NotFound`].
+    /// Deletes the key. Fails with [`Error::NotFound`] if it is absent.
     Delete,
 }
 
-/// A node that was split off to the right, to be put into the parent.
+/// The new right node of a split, to be inserted into the parent.
 struct Split {
     separator: Key,
     right: BlockRef,
 }
 
 impl Tree {
-    /// Plans what is to become of a key.
+    /// Plans an edit of `key`.
     pub fn plan_edit(
         &self,
         key: &[u8],
@@ -56,7 +57,7 @@ impl Tree {
         }
     }
 
-    /// Makes what was planned of the key.
+    /// Applies a planned edit of `key`.
     pub fn edit(
         &mut self,
         key: &[u8],
@@ -72,7 +73,7 @@ impl Tree {
         }
     }
 
-    /// Plans to insert a key, which must not be there: [`Error::Exists`].
+    /// Plans to insert a key. Fails with [`Error::Exists`] if it is present.
     pub fn plan_insert(
         &self,
         key: &[u8],
@@ -87,7 +88,7 @@ impl Tree {
         }
     }
 
-    /// Plans to replace the value of a key, which must be there: [`Error::NotFound`].
+    /// Plans to replace the value of a key. Fails with [`Error::NotFound`] if it is absent.
     pub fn plan_replace(
         &self,
         key: &[u8],
@@ -114,7 +115,8 @@ impl Tree {
         self.plan_update(key, value_bytes, plan, cache, pins).map(drop)
     }
 
-    /// Plans to change the key's value. What the item takes of its leaf now, if it is there.
+    /// Plans to set the key's value. Returns the bytes that the existing item occupies in its leaf,
+    /// if there is one.
     fn plan_update(
         &self,
         key: &[u8],
@@ -137,7 +139,7 @@ impl Tree {
         Ok(held)
     }
 
-    /// Plans to delete a key, which must be there: [`Error::NotFound`].
+    /// Plans to delete a key. Fails with [`Error::NotFound`] if it is absent.
     pub fn plan_delete(
         &self,
         key: &[u8],
@@ -174,14 +176,15 @@ impl Tree {
                 let range = parent.range.of_child(parent.frame, &node, slot);
                 let (at, level) = (node.child(slot), node.level() - 1);
                 let frame = self.fetch(at, level, range, cache, pins)?;
-                let home = Some((parent.frame, slot));
-                cache.touch(frame, home, plan)?;
+                let parent_slot = Some((parent.frame, slot));
+                cache.touch(frame, parent_slot, plan)?;
             }
         }
         Ok(())
     }
 
-    /// Inserts the key, or replaces its value. Planned with this key and this length of value.
+    /// Inserts the key, or replaces its value. The update must have been planned with this key and
+    /// value length.
     pub fn put(
         &mut self,
         key: &[u8],
@@ -239,7 +242,7 @@ impl Tree {
         Some(Split { separator, right: cache.address(right) })
     }
 
-    /// Puts what was split off into the nodes above the leaf, the root last.
+    /// Propagates a split from the leaf up towards the root.
     fn put_split(
         &mut self,
         split: Option<Split>,
@@ -285,8 +288,8 @@ impl Tree {
         Some(Split { separator, right: cache.address(right) })
     }
 
-    /// Splits a node before item `at` of the sequence that the new item, standing at `index`, is
-    /// part of. Returns the new right sibling.
+    /// Splits a node while inserting a new item at `index`. `at` is the first item of the right
+    /// side, counting the new item. Returns the new right sibling.
     fn split_off(
         &self,
         left: FrameId,
@@ -309,7 +312,7 @@ impl Tree {
         right
     }
 
-    /// Deletes the key. Planned with this key.
+    /// Deletes the key. The deletion must have been planned with this key.
     pub fn delete(&mut self, key: &[u8], update: &mut Reservation, cache: &mut Cache<'_>) {
         let path = self.dirty_path(key, update, cache);
         let leaf = path.last().expect("the plan found the key");
@@ -320,13 +323,13 @@ impl Tree {
             if !is_underfull(&node(cache, pair[1].frame)) {
                 break;
             }
-            refill(&pair[0], update, cache);
+            fix_underflow(&pair[0], update, cache);
         }
         self.shrink(update, cache);
         cache.end_update();
     }
 
-    /// Lets a root with one child give way to it, and an empty root go.
+    /// Replaces a root that has one child with that child, and removes an empty root.
     fn shrink(&mut self, update: &Reservation, cache: &mut Cache<'_>) {
         while let Some(frame) = cache.changeable(self.node, update) {
             let root = node(cache, frame);
@@ -342,7 +345,7 @@ impl Tree {
         }
     }
 
-    /// Gives every node on the path of the key to the open commit.
+    /// Dirties every node on the key's path in the open commit.
     fn dirty_path(&mut self, key: &[u8], update: &Reservation, cache: &mut Cache<'_>) -> Path {
         let mut path = Path::new();
         let mut at = self.node;
@@ -371,18 +374,19 @@ impl Tree {
     }
 }
 
-/// What the key's item takes of the leaf at the path's end.
+/// Returns the bytes that the key's item occupies in the leaf at the end of `path`, if it is
+/// present.
 fn found(path: &Path, key: &[u8], cache: &Cache<'_>) -> Option<usize> {
     let leaf = node(cache, path.last()?.frame);
     leaf.search(key).ok().map(|index| leaf.cost(index))
 }
 
-/// Counts on changing every node of the path.
+/// Accounts for modifying every node on the path.
 fn touch_path(path: &Path, plan: &mut Plan, cache: &mut Cache<'_>) -> Result<(), Error> {
-    let mut home = None;
+    let mut parent_slot = None;
     for step in path {
-        cache.touch(step.frame, home, plan)?;
-        home = Some((step.frame, step.slot));
+        cache.touch(step.frame, parent_slot, plan)?;
+        parent_slot = Some((step.frame, step.slot));
     }
     Ok(())
 }
@@ -401,8 +405,8 @@ fn is_underfull(node: &Node<'_>) -> bool {
     }
 }
 
-/// Whether a node may become underfull by what is planned so far: by all of it, as any of it may
-/// concern this node.
+/// Returns true if the updates planned so far may leave the node underfull. Assumes that all of
+/// them affect this node.
 fn may_underflow(node: &Node<'_>, plan: &Plan) -> bool {
     if node.level() == 0 {
         node.bytes_used() < LEAF_BYTES_MIN + plan.bytes_removed
@@ -411,14 +415,14 @@ fn may_underflow(node: &Node<'_>, plan: &Plan) -> bool {
     }
 }
 
-/// Whether the path goes along the tree's right edge.
+/// Returns true if the path follows the tree's right edge.
 fn is_rightmost(path: &Path, cache: &Cache<'_>) -> bool {
     let mut inner = path.iter().rev().skip(1);
     inner.all(|step| step.slot + 1 == node(cache, step.frame).count())
 }
 
-/// Where to split a leaf that is too full for an item of this cost at `index`, so that both
-/// sides are about equal: the first item of the right side, the new one counted.
+/// Returns the split point that best balances a leaf that has no room for `added` bytes at `index`.
+/// The result is the first item of the right side, counting the new item.
 fn split_point(leaf: &Node<'_>, index: usize, added: usize) -> usize {
     let total = leaf.bytes_used() + added;
     let mut left = 0;
@@ -436,7 +440,7 @@ fn split_point(leaf: &Node<'_>, index: usize, added: usize) -> usize {
     leaf.count()
 }
 
-/// The shortest key that is above `low` and not above `high`.
+/// Returns the shortest key that is greater than `low` and at most `high`.
 fn separator(low: &[u8], high: &[u8]) -> Key {
     let common = low.iter().zip(high).take_while(|(low, high)| low == high).count();
     owned(&high[..high.len().min(common + 1)])
@@ -453,12 +457,12 @@ fn set_key(frame: FrameId, slot: usize, key: &[u8], cache: &mut Cache<'_>) {
     page.insert(slot, key, child.as_bytes());
 }
 
-/// Merges the underfull child that the step leads to with a sibling, or lets them share their items
-/// anew, if there is one that this update may change.
-fn refill(parent: &Step, update: &Reservation, cache: &mut Cache<'_>) {
+/// Merges or rebalances the underfull child that `parent` leads to with a sibling, if this update
+/// may modify one.
+fn fix_underflow(parent: &Step, update: &Reservation, cache: &mut Cache<'_>) {
     let node = node(cache, parent.frame);
     let here = node.child(parent.slot);
-    let here = cache.resident(here).expect("on the path");
+    let here = cache.resident(here).expect("a node on the path is resident");
     let left = parent
         .slot
         .checked_sub(1)
@@ -473,14 +477,14 @@ fn refill(parent: &Step, update: &Reservation, cache: &mut Cache<'_>) {
         let at = cache.dirty(frame, update);
         set_child(parent.frame, slot, at, cache);
     }
-    if merges(&super::walk::node(cache, left), &super::walk::node(cache, right)) {
+    if should_merge(&super::walk::node(cache, left), &super::walk::node(cache, right)) {
         merge(parent.frame, slot, left, right, cache);
     } else {
-        share(parent.frame, slot, left, right, cache);
+        rebalance(parent.frame, slot, left, right, cache);
     }
 }
 
-fn merges(left: &Node<'_>, right: &Node<'_>) -> bool {
+fn should_merge(left: &Node<'_>, right: &Node<'_>) -> bool {
     if left.level() == 0 {
         left.bytes_used() + right.bytes_used() <= LEAF_BYTES_MERGED
     } else {
@@ -488,9 +492,9 @@ fn merges(left: &Node<'_>, right: &Node<'_>) -> bool {
     }
 }
 
-/// Moves all of `right`, the child at `slot`, into `left`.
+/// Moves all items of `right`, the child at `slot`, into `left`.
 fn merge(parent: FrameId, slot: usize, left: FrameId, right: FrameId, cache: &mut Cache<'_>) {
-    lower(parent, slot, right, cache);
+    pull_down_separator(parent, slot, right, cache);
     let (block, from, scratch) = cache.block_pair(left, right);
     let mut page = NodeMut::new((block, scratch));
     let from = Node::new(from);
@@ -499,9 +503,9 @@ fn merge(parent: FrameId, slot: usize, left: FrameId, right: FrameId, cache: &mu
     cache.discard(right);
 }
 
-/// Moves items between `left` and `right`, the child at `slot`, until both have about the same.
-fn share(parent: FrameId, slot: usize, left: FrameId, right: FrameId, cache: &mut Cache<'_>) {
-    lower(parent, slot, right, cache);
+/// Moves items between `left` and `right`, the child at `slot`, until they are about equally full.
+fn rebalance(parent: FrameId, slot: usize, left: FrameId, right: FrameId, cache: &mut Cache<'_>) {
+    pull_down_separator(parent, slot, right, cache);
     let (low, high) = (node(cache, left), node(cache, right));
     let is_leaf = low.level() == 0;
     let weight = |node: &Node<'_>, at| if is_leaf { node.cost(at) } else { 1 };
@@ -538,8 +542,8 @@ fn share(parent: FrameId, slot: usize, left: FrameId, right: FrameId, cache: &mu
     }
 }
 
-/// Gives the first item of an inner node the key that stands for it in the parent, at `slot`.
-fn lower(parent: FrameId, slot: usize, child: FrameId, cache: &mut Cache<'_>) {
+/// Copies the parent's separator at `slot` into the empty first key of an inner node.
+fn pull_down_separator(parent: FrameId, slot: usize, child: FrameId, cache: &mut Cache<'_>) {
     if node(cache, child).level() > 0 {
         let key = owned(node(cache, parent).key(slot));
         set_key(child, 0, &key, cache);

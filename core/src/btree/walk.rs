@@ -1,4 +1,4 @@
-//! Walking a tree: lookups, and steps of an iteration in both directions.
+//! Tree traversal: lookups, and iteration in both directions.
 
 use super::Tree;
 use crate::block::{Cache, FrameId, Pins};
@@ -11,44 +11,44 @@ use heapless::Vec;
 /// An item of a tree. Valid until the cache is used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Item<'c> {
-    /// Address of the leaf it stands in, to be named if the item turns out to mean nothing.
+    /// Address of the item's leaf, for error reports if the item turns out to be invalid.
     pub leaf: BlockNo,
-    /// Its key.
+    /// The key.
     pub key: &'c [u8],
-    /// Its value.
+    /// The value.
     pub value: &'c [u8],
 }
 
-/// What a leaf says of the items above a key.
+/// The successor of a key, as far as the key's leaf shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Above {
-    /// The next one has this key.
+    /// The next item has this key.
     Item(Key),
-    /// It is in another leaf, and its key is not below this one. There may be none.
+    /// The next item, if any, is in another leaf, and its key is at least this one.
     Leaf(Key),
-    /// There is none.
+    /// There is no next item.
     Nothing,
 }
 
-/// A key of its own, for when the one in a node can't be borrowed.
+/// An owned key, for when the key in a node cannot be borrowed.
 pub type Key = Vec<u8, KEY_BYTES_MAX>;
 
-/// A copy of a key that is no longer than keys may be.
+/// Copies a key, which must not exceed the maximum length.
 pub(super) fn owned(key: &[u8]) -> Key {
     Key::from_slice(key).expect("keys in nodes are bounded")
 }
 
-/// Where a walk goes.
+/// The target of a walk.
 #[derive(Clone, Copy)]
 pub(super) enum Probe<'k> {
-    /// To the leaf that covers the key.
+    /// The leaf that covers the key.
     At(&'k [u8]),
-    /// To the leaf that covers what is just below the key.
+    /// The leaf that covers the keys just below the key.
     Below(&'k [u8]),
 }
 
 impl Probe<'_> {
-    /// The child of an inner node where it goes on.
+    /// Returns the slot of the child to descend into from an inner node.
     pub(super) fn slot(self, node: &Node<'_>) -> usize {
         match self {
             Probe::At(key) => node.search(key).unwrap_or_else(|above| above.saturating_sub(1)),
@@ -57,7 +57,8 @@ impl Probe<'_> {
     }
 }
 
-/// The keys a node may hold: from the separator at `low`, if any, to below the one at `high`.
+/// The key range of a node: from the separator at `low`, if any, up to but excluding the one at
+/// `high`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Range {
     low: Option<(FrameId, usize)>,
@@ -65,7 +66,7 @@ pub(super) struct Range {
 }
 
 impl Range {
-    /// The range of the child at `slot` of a node of this range.
+    /// Returns the range of the child at `slot` of a node with this range.
     pub(super) fn of_child(self, frame: FrameId, node: &Node<'_>, slot: usize) -> Range {
         Range {
             low: if slot > 0 { Some((frame, slot)) } else { self.low },
@@ -78,21 +79,21 @@ impl Range {
 #[derive(Clone, Copy)]
 pub(super) struct Step {
     pub(super) frame: FrameId,
-    /// The child the path goes on with; 0 in a leaf.
+    /// The slot of the next node on the path; 0 in a leaf.
     pub(super) slot: usize,
     pub(super) range: Range,
 }
 
-/// From the root to a leaf.
+/// The nodes from the root to a leaf.
 pub(super) type Path = Vec<Step, HEIGHT_MAX>;
 
-/// The node in a frame.
+/// Returns the node in a frame.
 pub(super) fn node<'c>(cache: &'c Cache<'_>, frame: FrameId) -> Node<'c> {
     Node::new(cache.block(frame))
 }
 
 impl Tree {
-    /// The value of the key, if the tree holds it.
+    /// Returns the value of `key`, if it is present.
     pub fn lookup<'c>(
         &self,
         key: &[u8],
@@ -105,7 +106,7 @@ impl Tree {
         Ok(node.search(key).ok().map(|index| node.item(index).1))
     }
 
-    /// The item with the lowest key that is not below this one. `&[]` finds the first item.
+    /// Returns the first item whose key is at least `key`. `&[]` finds the first item of the tree.
     pub fn next<'c>(
         &self,
         key: &[u8],
@@ -117,7 +118,7 @@ impl Tree {
         Ok(Some(Item { leaf: cache.address(frame).blkno(), key, value }))
     }
 
-    /// Where the item with the lowest key is that is not below this one.
+    /// Returns the frame and index of the first item whose key is at least `key`.
     fn seek(
         &self,
         key: &[u8],
@@ -141,8 +142,8 @@ impl Tree {
         }
     }
 
-    /// The items from this key on, as far as the leaf has them that [`next`](Self::next) is in.
-    /// None there: the tree ends before that.
+    /// Returns the items from `key` to the end of the leaf that holds the result of
+    /// [`next`](Self::next). The iterator is empty if the tree has no such item.
     pub fn leaf_from<'c>(
         &self,
         key: &[u8],
@@ -162,8 +163,8 @@ impl Tree {
         }))
     }
 
-    /// The item with the highest key that is not above this one. `&[0xff; KEY_BYTES_MAX]` finds the
-    /// last item.
+    /// Returns the last item whose key is at most `key`. `&[0xff; KEY_BYTES_MAX]` finds the last
+    /// item of the tree.
     pub fn prev<'c>(
         &self,
         key: &[u8],
@@ -192,9 +193,8 @@ impl Tree {
         Ok(Some(Item { leaf: cache.address(frame).blkno(), key, value }))
     }
 
-    /// The item with the highest key that is not above this one, and what is above it, as far as
-    /// the leaf can tell that the key belongs to: for those who would not read another to know
-    /// exactly.
+    /// Returns the last item whose key is at most `key`, and what the key's leaf shows of its
+    /// successor. For callers that do not want to read another leaf to find the exact successor.
     pub fn around<'c>(
         &self,
         key: &[u8],
@@ -220,7 +220,7 @@ impl Tree {
         Ok((self.prev(key, cache, pins)?, above))
     }
 
-    /// The item with the lowest key.
+    /// Returns the item with the lowest key.
     pub fn first<'c>(
         &self,
         cache: &'c mut Cache<'_>,
@@ -229,7 +229,7 @@ impl Tree {
         self.next(&[], cache, pins)
     }
 
-    /// The item with the highest key.
+    /// Returns the item with the highest key.
     pub fn last<'c>(
         &self,
         cache: &'c mut Cache<'_>,
@@ -238,8 +238,8 @@ impl Tree {
         self.prev(&[0xff; KEY_BYTES_MAX], cache, pins)
     }
 
-    /// Obtains the root and its child of this number, for what is to be done with them later.
-    /// Whether there is such a child.
+    /// Loads and pins the root and its child number `child` for later use. Returns true if that
+    /// child exists.
     pub fn has_upper(
         &self,
         child: usize,
@@ -257,7 +257,7 @@ impl Tree {
         Ok(true)
     }
 
-    /// Obtains the nodes from the root to the leaf. Empty if the tree is.
+    /// Obtains the nodes from the root to the leaf. The path is empty if the tree is empty.
     pub(super) fn walk(
         &self,
         probe: Probe<'_>,
@@ -278,7 +278,7 @@ impl Tree {
         Ok(path)
     }
 
-    /// Obtains a node and checks it against what led to it.
+    /// Obtains a node and checks it against the expected kind, level and key range.
     pub(super) fn fetch(
         &self,
         at: BlockRef,
@@ -296,7 +296,7 @@ impl Tree {
         if found.level() != level {
             return corrupt(Corruption::Level);
         }
-        // The first key of an inner node is empty: it stands for the low end of the range.
+        // The first key of an inner node is empty and represents the low end of the range.
         let first = usize::from(level > 0);
         if first < found.count() {
             let key = found.key(first);
