@@ -1,18 +1,18 @@
-//! Cluster locks: who may read and write which keys.
+//! Cluster locks, which control each client's read and write access to ranges of keys.
 //!
-//! A lock covers a range of keys that follows from its name ([`LockName`]): a group of inodes, a
-//! region of an index, a client's private zone, the rename lock. The server ([`server`]) knows who
-//! has been granted what and who waits; a client ([`client`]) keeps a grant until the server
-//! revokes it, and lets any number of its operations use it.
+//! A lock's name ([`LockName`]) determines its key range: a group of inodes, a region of an index,
+//! a client's private zone, or the rename lock. The server ([`server`]) tracks grants and waiting
+//! requests. A client ([`client`]) caches a grant until the server revokes it, and lets any number
+//! of its operations use it.
 //!
-//! | mode | shared with | may |
+//! | mode | compatible with | allows |
 //! |---|---|---|
-//! | null | everyone | nothing |
-//! | read | read | read |
-//! | write | nobody | read and write |
-//! | write-only | write-only | write, without having read |
+//! | null | all modes | nothing |
+//! | read | read | reading |
+//! | write | no other grant | reading and writing |
+//! | write-only | write-only | writing without reading |
 //!
-//! # Messages about one lock
+//! # Messages for one lock
 //!
 //! ```text
 //!   client                                server
@@ -20,25 +20,26 @@
 //!     | <------------- Grant(mode, gen) ----- |   or Refuse
 //!     |                                       |
 //!     | <------------- Revoke(to, gen) ------ |   at most one outstanding per client and lock
-//!     | -- Release(kept, gen) --------------> |   the answer, or given back unasked
+//!     | -- Release(kept, gen) --------------> |   answers a revoke, or is voluntary
 //! ```
 //!
-//! A session delivers these exactly once and in order, per client and term. The generation is drawn
-//! by the server for each grant, so what crosses on the way is told apart and never guessed: a
-//! Release that crosses the Revoke of the same grant is its answer, the only one; a Release of a
-//! grant that has been replaced changes nothing.
-//! After a failover the new server asks each client what it holds; what it reports then has
-//! generation 0.
+//! A session delivers these messages exactly once and in order, per client and term. The server
+//! assigns a new generation to each grant, which resolves messages that cross in flight. A Release
+//! that crosses the Revoke of the same grant is the only answer to that Revoke. A Release of a
+//! grant that has been replaced has no effect.
+//!
+//! After a failover the new server asks each client which locks it holds. The grants that the
+//! client reports have generation 0.
 //!
 //! # Invariants
 //!
-//! * Of two clients' grants of one lock, both are read or both are write-only.
-//! * A client is never granted anything on a lock while a revoke to it there is unanswered.
-//! * Requests for one lock are granted in the order in which they came.
-//! * What a client gives up concerns nobody's grant but its own.
+//! * If two clients hold the same lock, both grants are read or both are write-only.
+//! * A client is never granted a lock while it has an unanswered revoke for that lock.
+//! * Requests for one lock are granted in arrival order.
+//! * A release affects only the releasing client's grant.
 //!
-//! What this module deliberately doesn't know: items, blocks, sockets, sessions and leases. It is
-//! told of them in a word each.
+//! This module does not access items, blocks, sockets, sessions or leases. Its owner reports the
+//! relevant events through method calls.
 
 pub mod client;
 pub mod server;

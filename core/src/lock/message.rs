@@ -1,92 +1,90 @@
-//! What lock client and server say to each other.
+//! The messages between the lock client and the lock server.
 //!
-//! Each message is one [`LockRecord`], but for the question what is held: that is a key, and the
-//! answer a batch of [`HeldRecord`]s.
-//!
-//! What this module deliberately doesn't know: frames, sessions, sequence numbers.
+//! Each message is one [`LockRecord`], except for lock recovery: its request is a key, and its
+//! answer is a batch of [`HeldRecord`]s.
 
 use super::{LockName, Mode};
 use crate::error::Corruption;
 use crate::format::key::Key;
 use crate::format::wire::message::{HeldRecord, LockRecord};
 
-/// From client to server.
+/// A message from a client to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ToServer {
-    /// "Grant me this lock in this mode." Answered by a grant or a refusal.
+    /// Requests a lock in a mode. Answered by a grant or a refusal.
     Request {
         /// The lock.
         name: LockName,
-        /// What is wanted: never null.
+        /// The requested mode; never null.
         mode: Mode,
     },
-    /// "Of this grant I keep only this." Answers a revoke, or comes unasked. Not answered.
+    /// Releases or downgrades a grant, in answer to a revoke or voluntarily. Not answered.
     Release {
         /// The lock.
         name: LockName,
-        /// Which grant.
+        /// The generation of the grant.
         generation: u64,
-        /// What is kept: null or read.
+        /// The mode that the client keeps: null or read.
         kept: Mode,
     },
 }
 
-/// From server to client.
+/// A message from the server to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ToClient {
-    /// The lock is granted. Replaces what the client had been granted before.
+    /// Grants the lock. Replaces the client's previous grant of it.
     Grant {
         /// The lock.
         name: LockName,
-        /// Names the grant.
+        /// Identifies the grant.
         generation: u64,
-        /// As it was wanted.
+        /// The granted mode, which is the requested one.
         mode: Mode,
     },
-    /// "Give back this grant", or all of it but reading. Answered by a release.
+    /// Asks the client to release a grant, or to downgrade it to read. Answered by a release.
     Revoke {
         /// The lock.
         name: LockName,
-        /// Which grant.
+        /// The generation of the grant.
         generation: u64,
-        /// What may be kept: null or read.
+        /// The mode that the client may keep: null or read.
         to: Mode,
     },
-    /// The request could not be taken.
+    /// Refuses a request.
     Refuse {
         /// The lock.
         name: LockName,
-        /// What was wanted.
+        /// The requested mode.
         mode: Mode,
-        /// Why.
+        /// The reason.
         refusal: Refusal,
     },
-    /// "Which locks do you hold, from this key on?" Answered by a batch in the order of the names;
-    /// an empty batch says there are no more.
+    /// Asks which locks the client holds, starting at a key. Answered by a batch sorted by name. An
+    /// empty batch means that there are no more.
     Recover {
-        /// Where to go on.
+        /// The key to start at.
         from: Key,
     },
 }
 
-/// Why the server could not take a request. It can be made again later.
+/// The reason why the server refused a request. The client may retry later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refusal {
-    /// The server's table is full; it is revoking idle grants.
+    /// The server's table is full. The server is revoking idle grants.
     Full = 1,
-    /// The client has as many locks as one may.
+    /// The client has reached its limit of locks.
     ClientFull = 2,
-    /// The server keeps its room for what recovering clients have still to report.
+    /// The free entries are reserved for locks that recovering clients have yet to report.
     Recovering = 3,
 }
 
-/// A lock that a client holds, as it reports to a new server.
+/// A held lock, as a client reports it to a new server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
     /// The lock.
     pub name: LockName,
-    /// How it is held: never null.
+    /// The held mode; never null.
     pub mode: Mode,
 }
 
@@ -114,7 +112,7 @@ fn same<T>(message: T, emitted: LockRecord, record: &LockRecord) -> Result<T, Co
 }
 
 impl ToServer {
-    /// The message that these bytes are.
+    /// Parses a message from its wire record.
     pub fn parse(record: &LockRecord) -> Result<ToServer, Corruption> {
         let name = LockName::parse(&record.name.into())?;
         let generation = record.generation.get();
@@ -126,7 +124,7 @@ impl ToServer {
         same(message, message.emit(), record)
     }
 
-    /// Its bytes.
+    /// Encodes the message as a wire record.
     #[must_use]
     pub fn emit(&self) -> LockRecord {
         match *self {
@@ -141,7 +139,7 @@ impl ToServer {
 }
 
 impl ToClient {
-    /// The message that these bytes are.
+    /// Parses a message from its wire record.
     pub fn parse(record: &LockRecord) -> Result<ToClient, Corruption> {
         let name = LockName::parse(&record.name.into())?;
         let generation = record.generation.get();
@@ -158,7 +156,7 @@ impl ToClient {
         same(message, emitted, record)
     }
 
-    /// Its bytes; none of the question what is held, which is its key.
+    /// Encodes the message as a wire record. Returns `None` for `Recover`, which is sent as a key.
     #[must_use]
     pub fn emit(&self) -> Option<LockRecord> {
         Some(match *self {
@@ -188,13 +186,13 @@ impl Refusal {
 }
 
 impl Held {
-    /// The lock that these bytes report.
+    /// Parses a held lock from its wire record.
     pub fn parse(record: &HeldRecord) -> Result<Held, Corruption> {
         let name = LockName::parse(&record.name.into())?;
         Ok(Held { name, mode: wanted(record.mode)? })
     }
 
-    /// Its bytes.
+    /// Encodes the held lock as a wire record.
     #[must_use]
     pub fn emit(&self) -> HeldRecord {
         HeldRecord { name: self.name.start().into(), mode: self.mode as u8 }
@@ -212,9 +210,9 @@ mod tests {
     use zerocopy::{FromBytes, IntoBytes};
 
     proptest! {
-        /// Whatever the bytes are: refused, or meant exactly as they stand.
+        /// Any record is either rejected, or encodes back to the same bytes.
         #[test]
-        fn nothing_is_accepted_that_would_not_be_sent(
+        fn only_canonical_records_are_accepted(
             kind in 0u8..8, mode in 0u8..5, zone in 0u8..5, number in 0u64..3,
             generation in 0u64..2, refusal in 0u8..4, bytes: [u8; 38],
         ) {
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_is_read_back() {
+    fn every_message_round_trips() {
         let name = LockName::inode(Ino(5000));
         for message in [
             ToServer::Request { name, mode: Mode::WriteOnly },

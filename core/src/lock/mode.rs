@@ -1,25 +1,23 @@
-//! Modes, and which of them go together.
-//!
-//! What this module deliberately doesn't know: locks, and who holds them.
+//! Lock modes and their compatibility.
 
 use crate::error::Corruption;
 
-/// What the holder of a lock may do.
+/// The access that a lock grants to its holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Mode {
-    /// Nothing: not held.
+    /// No access: the lock is not held.
     Null = 0,
-    /// Read, together with other readers.
+    /// Read, shared with other readers.
     Read = 1,
-    /// Read and write, alone.
+    /// Read and write, exclusive.
     Write = 2,
-    /// Write without reading, together with others who do the same.
+    /// Write without reading, shared with other write-only holders.
     WriteOnly = 3,
 }
 
 impl Mode {
-    /// The mode of this number.
+    /// Parses a mode from its wire value.
     pub const fn parse(number: u8) -> Result<Mode, Corruption> {
         match number {
             0 => Ok(Mode::Null),
@@ -30,7 +28,7 @@ impl Mode {
         }
     }
 
-    /// Whether a holder in this mode may read.
+    /// Returns true if a holder in this mode may read.
     #[must_use]
     pub const fn reads(self) -> bool {
         match self {
@@ -39,7 +37,7 @@ impl Mode {
         }
     }
 
-    /// Whether a holder in this mode may write.
+    /// Returns true if a holder in this mode may write.
     #[must_use]
     pub const fn writes(self) -> bool {
         match self {
@@ -48,8 +46,8 @@ impl Mode {
         }
     }
 
-    /// Whether who holds this mode may do what `wanted` allows. Write covers read; else only equal
-    /// modes cover each other, and everything covers null.
+    /// Returns true if a grant in this mode satisfies a request for `wanted`. Every mode covers
+    /// itself and null, and write also covers read.
     #[must_use]
     pub const fn covers(self, wanted: Mode) -> bool {
         match (self, wanted) {
@@ -63,8 +61,9 @@ impl Mode {
         }
     }
 
-    /// Whether this grant may stay as it is while `wanted` is granted. `own` says that the same
-    /// client asks: its read becomes write without a moment in between, so its cache stays valid.
+    /// Returns true if a grant in this mode need not be revoked before `wanted` is granted. `own`
+    /// means that the holder itself is the requester: its read grant is upgraded to write
+    /// atomically, so its cache stays valid.
     #[must_use]
     pub const fn admits(self, wanted: Mode, own: bool) -> bool {
         match (self, wanted) {
@@ -79,8 +78,8 @@ impl Mode {
         }
     }
 
-    /// What is left of this grant when it is revoked because of a request for `wanted`: a writer
-    /// that a reader waits for keeps reading.
+    /// Returns the mode that this grant is revoked to because of a request for `wanted`. A writer
+    /// that blocks a reader is downgraded to read.
     #[must_use]
     pub const fn revoked_for(self, wanted: Mode) -> Mode {
         match (self, wanted) {
@@ -90,16 +89,16 @@ impl Mode {
         }
     }
 
-    /// Index of a mode that can be used, for counters: read, write, write-only.
+    /// Returns the index of a non-null mode in arrays of counters: read, write, write-only.
     pub(super) const fn index(self) -> usize {
         match self {
-            Mode::Null => panic!("null is not used"),
+            Mode::Null => panic!("the null mode has no index"),
             Mode::Read => 0,
             Mode::Write => 1,
             Mode::WriteOnly => 2,
         }
     }
 
-    /// The modes that can be used, by their index.
+    /// The non-null modes, in index order.
     pub(super) const USED: [Mode; 3] = [Mode::Read, Mode::Write, Mode::WriteOnly];
 }

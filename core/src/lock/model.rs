@@ -1,9 +1,10 @@
-//! Mounts and servers in a model world, against a reference.
+//! A model-based test of lock clients and servers.
 //!
-//! Every mount runs operations that read and write values under locks; values live in a cache, in
-//! pages that are read without asking anyone, as a kernel's are, and on a disk that a commit
-//! writes. A global truth says what every reader must see. Messages take their time, mounts die,
-//! servers are succeeded by others, clocks go on; which of it happens next is drawn at random.
+//! Each mount runs operations that read and write values under locks. A value is stored in a cache,
+//! in pages that are read without taking a lock (like a kernel's page cache), and on a disk that
+//! commits write to. A global reference (`truth`) holds the value that every reader must see. The
+//! next event is chosen at random: a message is delivered, a mount crashes, the server fails over,
+//! or time advances.
 
 extern crate std;
 
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::vec::Vec;
 use std::{println, vec};
 
-/// A region that lives as long as the test: what is carved from it may be moved around freely.
+/// Returns a leaked region, so that values carved from it can be moved freely.
 pub(super) fn region(bytes: usize) -> &'static mut [MaybeUninit<u8>] {
     let memory = vec![MaybeUninit::uninit(); bytes + REGION_ALIGN].leak();
     let skip = memory.as_ptr().align_offset(REGION_ALIGN);
@@ -48,8 +49,8 @@ pub(super) fn new_client(limits: &client::Limits) -> LockClient<'static> {
     client
 }
 
-/// The reference: what two mounts may hold at a time.
-fn together(a: Mode, b: Mode) -> bool {
+/// The reference compatibility rule: returns true if two mounts may hold these modes at once.
+fn compatible(a: Mode, b: Mode) -> bool {
     use Mode::{Null, Read, WriteOnly};
     a == Null || b == Null || (a == Read && b == Read) || (a == WriteOnly && b == WriteOnly)
 }
@@ -82,10 +83,10 @@ const LEASE: Duration = Duration::from_millis(60);
 
 #[derive(Debug, Clone)]
 struct Operation {
-    /// In the order of acquisition.
+    /// The locks to acquire, in order.
     wants: Vec<(LockName, Mode)>,
     class: Class,
-    /// Locks it is known to hold, with the number to refresh by.
+    /// The locks known to be held, each with its refresh number.
     held: Vec<(LockName, Mode, u64)>,
     parked: bool,
 }
@@ -107,13 +108,13 @@ struct Mount {
     cache: BTreeMap<LockName, (u64, u64)>,
     pages: BTreeMap<LockName, u64>,
     buffered: BTreeSet<LockName>,
-    /// What is dirty, and in which transaction.
+    /// The dirty locks, each with the transaction that dirtied it.
     dirty: BTreeMap<LockName, u64>,
     open: u64,
-    /// The transaction being committed, and what it writes.
+    /// The transaction being committed, and the values that it writes.
     commit: Option<(u64, Vec<(LockName, u64)>)>,
     want_commit: bool,
-    /// Being dropped: whether the pages are gone already.
+    /// The locks whose caches are being invalidated. The flag is true once the pages are dropped.
     dropping: Vec<(LockName, Mode, bool)>,
 }
 
@@ -144,12 +145,12 @@ struct World {
     round: u64,
     server: LockServer<'static>,
     mounts: Vec<Mount>,
-    /// Mounts that died: what they may still be writing, until the proof that they don't.
+    /// For each crashed mount, the locks under which it may still be writing until it is fenced.
     zombies: BTreeMap<ClientId, BTreeSet<LockName>>,
-    /// Clients the servers remember, and whether they were evicted.
+    /// The recorded clients. The flag is true if the client was evicted.
     recorded: BTreeMap<ClientId, bool>,
     next_id: u64,
-    /// Order of requests as they reached the server.
+    /// For each lock, the requests in the order in which they reached the server.
     queues: BTreeMap<LockName, Vec<ClientId>>,
     disk: BTreeMap<LockName, u64>,
     truth: BTreeMap<LockName, u64>,
@@ -225,11 +226,11 @@ impl World {
         }
         let recorded = self.recorded.contains_key(&mount.id);
         if self.server.handle_greeting(mount.id).is_err() {
-            // Ghosts have taken all slots.
+            // All client slots are taken by evicted clients that are not yet fenced.
             return;
         }
         self.recorded.insert(mount.id, false);
-        // What the old session still had to deliver comes too late.
+        // Undelivered messages of the old session arrive late and must be rejected.
         for message in core::mem::take(&mut mount.down) {
             mount.locks.handle_greeting(term, recorded).unwrap();
             let refused = mount.locks.handle_message(self.now, mount.term, &message);
@@ -321,7 +322,7 @@ impl World {
         }
     }
 
-    /// A session may not deliver twice, but nothing breaks if something does.
+    /// Delivers a message twice. Sessions never do that, but it must be harmless.
     fn duplicate(&mut self) {
         if let Some((at, term, message)) = self.last_revoke.take()
             && !self.mounts[at].dead
@@ -353,7 +354,7 @@ impl World {
         let mut wants = BTreeMap::new();
         for index in 0..1 + (word & 3).min(2) {
             let bits = word >> (4 + 8 * index);
-            // Most operations want the same few locks.
+            // Most operations contend for the same few locks.
             let name = names
                 [if bits & 1 == 0 { bits >> 2 & 31 } else { bits >> 2 & 3 } as usize % names.len()];
             let mode = match bits >> 6 & 3 {
@@ -370,7 +371,7 @@ impl World {
         self.run(at, slot);
     }
 
-    /// Runs an operation from the top, up to where it has to wait.
+    /// Runs an operation from the top until it has to wait.
     fn run(&mut self, at: usize, slot: usize) {
         let mount = &mut self.mounts[at];
         if mount.dead {
@@ -411,7 +412,7 @@ impl World {
         }
     }
 
-    /// An operation that has all its locks does what it came for, and ends.
+    /// Performs and finishes an operation, if it holds all its locks.
     fn finish(&mut self, at: usize, slot: usize, buffer: bool) {
         self.run(at, slot);
         let mount = &mut self.mounts[at];
@@ -471,7 +472,7 @@ impl World {
         }
     }
 
-    /// Does one piece of what the lock client asks its owner to do.
+    /// Performs one step of an action that the lock client requested from its owner.
     fn act(&mut self, at: usize, word: u32) {
         let mount = &mut self.mounts[at];
         if mount.dead {
@@ -531,7 +532,7 @@ impl World {
             if mount.locks.poll_timeout().is_some_and(|due| due <= self.now) {
                 mount.locks.handle_timeout(self.now);
                 let later = mount.locks.poll_timeout();
-                assert!(later.is_none_or(|due| due > self.now), "a deadline is not met");
+                assert!(later.is_none_or(|due| due > self.now), "a timeout was not handled");
             }
         }
     }
@@ -550,7 +551,7 @@ impl World {
         self.counts.deaths += 1;
     }
 
-    /// A dead mount's lease is long over; a new one takes its place.
+    /// Evicts a crashed mount whose lease has expired, and replaces it with a new one.
     fn evict(&mut self, at: usize) {
         if !self.mounts[at].dead {
             return;
@@ -561,7 +562,7 @@ impl World {
         self.recorded.insert(id, true);
         self.server.evict(id);
         self.counts.ghosts += 1;
-        // What it had not committed is lost.
+        // Its uncommitted changes are lost.
         for (name, view) in old.locks.views().map(|view| (view.name, view)) {
             if view.mode == Mode::Write {
                 let value = self.disk.get(&name).copied().unwrap_or(0);
@@ -570,7 +571,7 @@ impl World {
         }
     }
 
-    fn prove(&mut self) {
+    fn fence_one(&mut self) {
         let mut evicted = self.recorded.iter().filter(|(_, evicted)| **evicted);
         if let Some((&id, _)) = evicted.next() {
             self.server.release_ghost(id);
@@ -603,7 +604,7 @@ impl World {
         self.counts.recovered += counters.recovered;
     }
 
-    fn happen(&mut self, word: u32) {
+    fn apply_event(&mut self, word: u32) {
         let at = (word >> 8) as usize % MOUNTS;
         let slot = (word >> 10) as usize % OPS;
         let rest = word.rotate_left(16) ^ word.wrapping_mul(0x9e37_79b9);
@@ -624,7 +625,7 @@ impl World {
             61 => match rest % 64 {
                 0 => self.kill(at),
                 1..16 => (0..MOUNTS).for_each(|at| self.evict(at)),
-                16..24 => self.prove(),
+                16..24 => self.fence_one(),
                 24 => self.fail_over(),
                 25..32 => self.interrupt(at, slot),
                 _ => self.duplicate(),
@@ -650,7 +651,10 @@ impl World {
                     let users = view.users[mode.index()] as usize;
                     let known = used.iter().filter(|held| (held.0, held.1) == (view.name, mode));
                     assert!(users == known.count(), "{} {view:?}", mount.id);
-                    assert!(users == 0 || view.mode.covers(mode), "used beyond what is held");
+                    assert!(
+                        users == 0 || view.mode.covers(mode),
+                        "a lock is used in a mode that is not held"
+                    );
                 }
             }
             if !mount.locks.is_suspended(self.now) {
@@ -673,7 +677,7 @@ impl World {
         for (name, holders) in &held {
             for (index, a) in holders.iter().enumerate() {
                 for b in &holders[index + 1..] {
-                    assert!(together(a.1, b.1), "{name} is held by {a:?} and {b:?}");
+                    assert!(compatible(a.1, b.1), "{name} is held by {a:?} and {b:?}");
                 }
             }
         }
@@ -689,10 +693,10 @@ impl World {
             *queue = waits;
             !queue.is_empty()
         });
-        assert!(waiting.is_empty(), "nobody asked for {waiting:?}");
+        assert!(waiting.is_empty(), "waiting requests that were never sent: {waiting:?}");
     }
 
-    /// No more faults: everything that waits must come to an end.
+    /// Runs without faults, and checks that every wait ends.
     fn quiesce(&mut self) {
         for round in 0..3000 {
             for at in 0..MOUNTS {
@@ -710,7 +714,7 @@ impl World {
                 self.server_sends(at);
                 self.client_receives(at);
             }
-            self.prove();
+            self.fence_one();
             let _ = self.server.step(self.now, 20);
             self.pass_time(100);
             self.check();
@@ -736,10 +740,10 @@ impl World {
     }
 }
 
-fn live(words: impl Iterator<Item = u32>) -> Counts {
+fn run_events(words: impl Iterator<Item = u32>) -> Counts {
     let mut world = World::new();
     for word in words {
-        world.happen(word);
+        world.apply_event(word);
     }
     world.quiesce();
     world.note_counts();
@@ -749,13 +753,13 @@ fn live(words: impl Iterator<Item = u32>) -> Counts {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
     #[test]
-    fn short_lives(words in proptest::collection::vec(any::<u32>(), 0..1500)) {
-        live(words.into_iter());
+    fn short_runs_match_model(words in proptest::collection::vec(any::<u32>(), 0..1500)) {
+        run_events(words.into_iter());
     }
 }
 
 #[test]
-fn long_lives() {
+fn long_runs_match_model() {
     let mut total = Counts::default();
     for seed in 1..=24u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -765,7 +769,7 @@ fn long_lives() {
             state ^= state << 17;
             (state >> 16) as u32
         });
-        let counts = live(words.take(60_000));
+        let counts = run_events(words.take(60_000));
         let Counts { operations, interrupted, refused, grants, revokes, reclaims, .. } = counts;
         total.operations += operations;
         total.interrupted += interrupted;
@@ -789,10 +793,10 @@ fn long_lives() {
     println!("{total:#?}");
     let Counts { operations, grants, revokes, reclaims, recovered, extra_passes, .. } = total;
     for count in [operations, grants, revokes, reclaims, recovered, extra_passes] {
-        assert!(count > 0, "a run in which nothing happens proves nothing");
+        assert!(count > 0, "the runs never produced one kind of event");
     }
     let Counts { refused, stale_releases, failovers, ghosts, duplicates, stale_terms, .. } = total;
     for count in [refused, stale_releases, failovers, ghosts, duplicates, stale_terms] {
-        assert!(count > 0, "a run in which nothing happens proves nothing");
+        assert!(count > 0, "the runs never produced one kind of event");
     }
 }

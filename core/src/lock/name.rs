@@ -1,44 +1,42 @@
-//! Names of locks, and the keys they cover.
+//! Lock names and the key ranges that they cover.
 //!
-//! | lock | its name, which is its first key | covers |
+//! | lock | name (its first key) | covers |
 //! |---|---|---|
 //! | inode group | zone 3, inode with the low 10 bits cleared | all items of 1024 inodes |
-//! | index region | zone 1, kind, seq (orphans: inode), low 10 bits cleared | 1024 of them |
-//! | private | zone 2, client | everything of that client |
-//! | rename | zone 4, kind 1 | itself |
+//! | index region | zone 1, kind, seq (orphans: inode), low 10 bits cleared | 1024 seqs or inodes |
+//! | private | zone 2, client | all items of that client |
+//! | rename | zone 4, kind 1 | only its own key |
 //!
 //! # Invariants
 //!
-//! * Ranges of different locks never overlap, and every item's key is in the range of one.
-//! * Names are ordered as their first keys are. That is *not* the order in which one operation
-//!   acquires several: see [`LockName::rank`].
-//!
-//! What this module deliberately doesn't know: modes, and who holds what.
+//! * The ranges of different locks never overlap, and every item's key is in the range of one lock.
+//! * Names sort like their first keys. That is *not* the order in which an operation acquires
+//!   several locks: see [`LockName::rank`].
 
 use crate::error::Corruption;
 use crate::format::key::{IndexKind, Key, KeyRange, RENAME_KIND, Zone};
 use crate::format::{ClientId, Ino};
 use core::fmt;
 
-/// How many inodes, or seqs, one lock covers.
+/// Number of inodes, or seqs, that one lock covers.
 pub const GROUP_KEYS: u64 = 1 << GROUP_BITS;
 
 const GROUP_BITS: u32 = 10;
 
-/// What a lock covers.
+/// The objects that a lock covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Scope {
-    /// [`GROUP_KEYS`] inodes, from this one.
+    /// [`GROUP_KEYS`] inodes, starting at this one.
     Group(Ino),
-    /// [`GROUP_KEYS`] numbers of an index, from this one.
+    /// [`GROUP_KEYS`] numbers of an index, starting at this one.
     Index(IndexKind, u64),
-    /// A client's own zone.
+    /// A client's private zone.
     Private(ClientId),
     /// Renames between directories.
     Rename,
 }
 
-/// Name of a lock. 16 bytes in memory, its first key on the wire.
+/// The name of a lock. Takes 16 bytes in memory, and is sent as the lock's first key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockName {
     zone: Zone,
@@ -47,28 +45,29 @@ pub struct LockName {
 }
 
 impl LockName {
-    /// The lock that orders renames between directories.
+    /// The lock that serializes renames between directories.
     pub const RENAME: LockName = LockName { zone: Zone::Lock, kind: RENAME_KIND, number: 0 };
 
-    /// The lock of everything that belongs to an inode.
+    /// Returns the lock that covers all items of an inode.
     #[must_use]
     pub const fn inode(ino: Ino) -> LockName {
         LockName { zone: Zone::Fs, kind: 0, number: ino.0 & !(GROUP_KEYS - 1) }
     }
 
-    /// The lock of the index entries with this seq; for orphans, with this inode number.
+    /// Returns the lock that covers the index entries with this seq, or for orphans this inode
+    /// number.
     #[must_use]
     pub const fn index(kind: IndexKind, number: u64) -> LockName {
         LockName { zone: Zone::Index, kind: kind as u8, number: number & !(GROUP_KEYS - 1) }
     }
 
-    /// The lock of a client's own zone, which the client holds as long as it is mounted.
+    /// Returns the lock of a client's private zone, which the client holds while it is mounted.
     #[must_use]
     pub const fn private(client: ClientId) -> LockName {
         LockName { zone: Zone::Private, kind: 0, number: client.0 }
     }
 
-    /// The lock whose range the key is in.
+    /// Returns the lock whose range contains `key`.
     #[must_use]
     pub fn covering(key: &Key) -> Option<LockName> {
         let name = if key.zone == Zone::Index as u8 {
@@ -83,13 +82,13 @@ impl LockName {
         name.range().contains(key).then_some(name)
     }
 
-    /// The lock whose first key this is.
+    /// Returns the lock whose first key is `start`.
     pub fn parse(start: &Key) -> Result<LockName, Corruption> {
         let name = LockName::covering(start).filter(|name| name.start() == *start);
         name.ok_or(Corruption::Value)
     }
 
-    /// Its first key.
+    /// Returns the lock's first key.
     #[must_use]
     pub const fn start(&self) -> Key {
         match self.zone {
@@ -102,7 +101,7 @@ impl LockName {
         }
     }
 
-    /// The keys it covers.
+    /// Returns the range of keys that the lock covers.
     #[must_use]
     pub fn range(&self) -> KeyRange {
         let start = self.start();
@@ -116,21 +115,23 @@ impl LockName {
         KeyRange::new(start, last).expect("the end is the start with bits added")
     }
 
-    /// What it covers.
+    /// Returns the objects that the lock covers.
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self.zone {
-            Zone::Index => {
-                Scope::Index(IndexKind::parse(self.kind).expect("made from a kind"), self.number)
-            }
+            Zone::Index => Scope::Index(
+                IndexKind::parse(self.kind).expect("the name was built from a valid kind"),
+                self.number,
+            ),
             Zone::Private => Scope::Private(ClientId(self.number)),
             Zone::Fs => Scope::Group(Ino(self.number)),
             Zone::Lock => Scope::Rename,
         }
     }
 
-    /// Sorts locks in the order in which one operation may acquire several: private, rename, inode
-    /// groups by number, index regions by kind and number. Who keeps to it can't deadlock.
+    /// Returns the sort key for lock ordering: private, rename, inode groups by number, then index
+    /// regions by kind and number. Operations that acquire their locks in this order cannot
+    /// deadlock.
     #[must_use]
     pub const fn rank(&self) -> (u8, u8, u64) {
         let class = match self.zone {
@@ -142,13 +143,13 @@ impl LockName {
         (class, self.kind, self.number)
     }
 
-    /// Whether blocks of files are written in place under this lock.
+    /// Returns true if file data blocks are written in place under this lock.
     #[must_use]
     pub(super) const fn covers_file_blocks(&self) -> bool {
         matches!(self.zone, Zone::Fs)
     }
 
-    /// Bits that spread names over a table.
+    /// Returns a hash of the name, for the lock table.
     pub(super) const fn hash(&self) -> u64 {
         let group = (self.number >> GROUP_BITS) ^ (self.number << (64 - GROUP_BITS));
         (group ^ ((self.zone as u64) << 8 | self.kind as u64)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -156,7 +157,7 @@ impl LockName {
 }
 
 impl fmt::Display for LockName {
-    /// Its first key.
+    /// Formats the lock's first key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.start().fmt(f)
     }
@@ -186,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_and_its_range_are_one(a in names(), b in names()) {
+        fn names_and_ranges_correspond_one_to_one(a in names(), b in names()) {
             let (first, last) = (a.range().first(), a.range().last());
             prop_assert_eq!(LockName::parse(&first), Ok(a));
             prop_assert_eq!(LockName::covering(&last), Some(a));

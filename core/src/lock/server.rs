@@ -1,54 +1,55 @@
-//! The lock server: who has been granted what, who waits, and what has to be given back first.
+//! The lock server: grants, wait queues, revocation and recovery.
 //!
-//! One grant-or-request, an *entry*, exists for each pair of client and lock:
+//! Each pair of a client and a lock has at most one *entry*, which holds its grant and its request:
 //!
 //! ```text
-//!                          Request              first in line, and nothing in its way
+//!                          Request              head of the queue, no conflicting grant
 //!   (none) -------------------------> requested -------------------------------------+
 //!     ^                                   ^                                          |
 //!     |                                   | Request for another mode                 v
 //!     |                                   +---- (stays granted meanwhile) -------- granted
 //!     |                                                                            |    ^
-//!     |  Release, nothing kept                  in the way of the first in line,   |    |
-//!     +----------------------- revoking <------- or idle and room is needed -------+    |
+//!     |  Release, nothing kept                  conflicts with the queue's head,   |    |
+//!     +----------------------- revoking <------- or idle and space is needed ------+    |
 //!                                 |                                                     |
 //!                                 +------------- Release, read kept --------------------+
 //! ```
 //!
-//! A client goes through this:
+//! The states of a client:
 //!
 //! ```text
 //!           record()            greeting               empty batch
-//!   nobody ---------> recorded ---------> recovering ---------------> live
+//!   unused ---------> recorded ---------> recovering ---------------> live
 //!     ^  |               |                    |                         ^ |
 //!     |  |               |  evict(), farewell()                         | |
 //!     |  |               +--------------------+------------+------------|-+
 //!     |  |  greeting                                       v            |
 //!     |  +------------------------------------------------ | -----------+
-//!     |   all removed                                      v
+//!     |   all entries removed                              v
 //!     +------------------------------------------------ leaving <---+
-//!                                                          |        | release_ghost()
+//!                                                          |        | fenced, or timed out
 //!                          evicted, may still be writing   |        |
-//!                                                          +----> ghost
+//!                                                          +---> unfenced
 //! ```
 //!
 //! # Invariants
 //!
-//! * Requests for a lock are granted strictly in the order in which they came. The first in line
-//!   has every grant that is in its way revoked, once, and waits until all are answered.
-//! * Nothing is granted before every recorded client has reported all it holds, or was evicted.
-//! * What an evicted client may still be writing in place stays held by its ghost, until the owner
-//!   has the proof that no such write is coming, or has waited for long enough. If it was evicted
-//!   before it had reported everything, that is every inode group, but for those on which another
-//!   client has reported a grant: what it held there can't have been write.
-//! * A request that finds no room is refused; until recovery is over, room is kept for all that may
-//!   still be reported, so what a client holds always fits. Above the high-water mark the least
-//!   recently granted locks are revoked, a few at a time, so that there is room again.
-//! * Work is bounded: a message costs a walk over the clients of one lock; leaving, and what
-//!   recovery has held up, is done in [`LockServer::step`].
+//! * Requests for a lock are granted strictly in arrival order. The head of `queue` causes one
+//!   revoke of each conflicting grant, and waits until all of them are answered.
+//! * Nothing is granted while `unrecovered > 0`, that is, until every recorded client has reported
+//!   all its locks or has been evicted.
+//! * The locks under which an evicted client may still be writing file data in place are *retained*
+//!   until the owner calls [`LockServer::release_ghost`]. The owner does so when the client is
+//!   fenced, or after waiting long enough. If the client was evicted before it had reported all its
+//!   locks, every inode group is retained except those for which another client has reported a
+//!   grant: the evicted client cannot have held those for writing.
+//! * A request is refused if no entry is free. During recovery, entries are reserved for all locks
+//!   that may still be reported, so a client's held locks always fit. Above `entries_high`, the
+//!   least recently granted locks are revoked, a few at a time, to free entries.
+//! * Work is bounded. A message costs one walk over the clients of one lock. Removing a client and
+//!   processing the requests that recovery delayed are done incrementally in [`LockServer::step`].
 //!
-//! What this module deliberately doesn't know: leases, proofs, records of clients on the disk, and
-//! whether a client can be reached.
+//! The owner handles leases, fencing, the on-disk client records and client connectivity.
 
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
@@ -61,37 +62,37 @@ use crate::node::More;
 use crate::roster::Roster;
 use outrider_hal::Instant;
 
-/// What a lock server may use.
+/// The resource limits of a lock server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Clients: the live, those to be recovered, and the ghosts of the evicted.
+    /// Maximum number of clients: live, awaiting recovery, or evicted with retained locks.
     pub clients: u32,
-    /// Entries, which are pairs of a client and a lock that it holds or has asked for; and thereby
-    /// locks.
+    /// Maximum number of entries, and therefore of locks. An entry is a pair of a client and a lock
+    /// that it holds or has requested.
     pub entries: u32,
-    /// Entries of one client.
+    /// Maximum number of entries of one client.
     pub entries_per_client: u32,
-    /// Entries above which idle grants are revoked.
+    /// High-water mark: the number of entries above which idle grants are revoked.
     pub entries_high: u32,
-    /// Revokes of idle grants that may be unanswered at once.
+    /// Maximum number of unanswered revokes of idle grants.
     pub reclaims: u32,
 }
 
-/// Limits under which the server could not go on.
+/// The reason why limits are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// Every limit must be at least 1, and a number of slots fits in 31 bits.
+    /// Every limit must be at least 1 and fit in 31 bits.
     Range,
-    /// The high-water mark must be below the number of entries, or requests are refused although
-    /// grants could have been revoked in time.
+    /// The high-water mark must be below the number of entries. Otherwise requests would be refused
+    /// although grants could have been revoked in time.
     HighWater,
-    /// One client must not be able to fill the table above the high-water mark: room made by
-    /// revoking would always go back to it.
+    /// One client must not be able to fill the table above the high-water mark. Otherwise it could
+    /// take every entry that revocation frees.
     Share,
 }
 
 impl Limits {
-    /// Checks that they go together.
+    /// Checks that the limits are consistent.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let slots = 1..1 << 31;
         let each = [self.clients, self.entries, self.entries_per_client, self.reclaims];
@@ -108,76 +109,75 @@ impl Limits {
     }
 }
 
-/// A message that no client sends which keeps to the protocol. The client's session must end.
+/// A protocol violation by a client. The client's session must be ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Violation {
-    /// The client has not greeted, or has gone.
+    /// The client has not sent a greeting, or has left.
     Unknown,
-    /// A request, while the client still has to report what it holds.
+    /// The client sent a request before it had reported all its locks.
     NotRecovered,
-    /// A batch that was not asked for.
+    /// The client sent a batch that was not requested.
     NotRecovering,
-    /// A request while another of the same client for the lock is outstanding.
+    /// The client already has an outstanding request for the lock.
     Outstanding,
-    /// The batch's names are not in order, or before where it was to start.
+    /// The batch's names are unsorted, or precede the requested start key.
     Order,
-    /// The batch holds something that another client has reported, in modes that exclude each
-    /// other.
+    /// The batch reports a grant that conflicts with one reported by another client.
     Conflict,
-    /// The batch holds more than one client may have, or than there is room for.
+    /// The batch exceeds the per-client limit or the table's capacity.
     TooMany,
 }
 
-/// No more clients fit.
+/// The client table is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientsFull;
 
-/// Why a client can't be greeted.
+/// The reason why a client's greeting is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GreetingError {
-    /// No more clients fit.
+    /// The client table is full.
     Full,
-    /// It has been evicted, or has said farewell.
+    /// The client was evicted, or has sent its farewell.
     Gone,
 }
 
-/// Where a client stands.
+/// The state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
     /// The slot is free.
-    Nobody,
-    /// Recorded by an earlier server, not heard of yet.
+    Unused,
+    /// Recorded by an earlier server, and has not sent a greeting yet.
     Recorded,
-    /// Reporting what it holds.
+    /// Reporting its locks.
     Recovering {
-        /// Where the next batch starts.
+        /// The start key of the next batch.
         from: Key,
-        /// The batch has been asked for.
+        /// True if that batch has been requested.
         asked: bool,
     },
-    /// Served.
+    /// Recovered or new, and being served.
     Live,
     /// Its entries are being removed.
     Leaving(Leaving),
-    /// Evicted; what it may still write stays held.
+    /// Evicted but not fenced. The locks under which it may still write are retained.
     Ghost(Ghost),
 }
 
-/// How a client leaves.
+/// The way in which a client leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leaving {
-    /// It holds nothing any more.
+    /// All of its locks are released.
     Clean,
-    /// What it may still write stays held.
+    /// The locks under which it may still write are retained.
     Evicted(Ghost),
 }
 
-/// What is known of what an evicted client may still write.
+/// The server's knowledge of the locks under which an evicted client may still write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ghost {
-    /// It had reported all it held.
+    /// The client had reported all its locks.
     Known,
-    /// It had not.
+    /// The client was evicted before it had reported all its locks.
     Unknown,
 }
 
@@ -185,10 +185,10 @@ enum Ghost {
 struct Client {
     id: ClientId,
     standing: Standing,
-    /// Its entries.
+    /// The client's entries.
     entries: List,
-    /// Of an evicted client, those that its ghost keeps.
-    kept: List,
+    /// The retained entries of an evicted client.
+    retained: List,
     /// Entries with a message to be sent.
     outbox: List,
 }
@@ -197,21 +197,21 @@ struct Client {
 struct Entry {
     client: u32,
     lock: u32,
-    /// What is granted.
+    /// The granted mode.
     mode: Mode,
-    /// Which grant.
+    /// The generation of the grant.
     generation: u64,
-    /// What is asked for; null when nothing is.
+    /// The requested mode; null if there is no request.
     wanted: Mode,
-    /// What the unanswered revoke lets the client keep.
+    /// The mode that the unanswered revoke, if any, lets the client keep.
     revoke: Option<Mode>,
-    /// The revoke makes room, nobody waits for it.
+    /// True if the revoke only frees an entry, and no request caused it.
     reclaim: bool,
-    /// The grant is to be sent.
+    /// True if the grant has yet to be sent.
     grant_due: bool,
-    /// The revoke is to be sent.
+    /// True if the revoke has yet to be sent.
     revoke_due: bool,
-    /// When it was asked for, or granted, or revoked: whatever was last.
+    /// Time of the most recent request, grant or revoke.
     since: Instant,
 }
 
@@ -233,69 +233,69 @@ impl Entry {
 #[derive(Debug, Clone, Copy)]
 struct Lock {
     entries: List,
-    /// Entries with a request, the first in line first.
+    /// Entries with a request, in arrival order.
     queue: List,
-    /// A client has reported a grant of it to this server.
+    /// True if a client has reported a grant of this lock during recovery.
     reported: bool,
 }
 
-/// How far recovery is.
+/// The progress of recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// Clients are being recorded.
     Recording,
-    /// Recorded clients have still to report.
+    /// Some recorded clients have yet to report their locks.
     Recovering,
-    /// The locks from this slot on have still to be looked at for requests that waited.
+    /// The locks from this slot on have yet to be checked for requests that recovery delayed.
     Resuming(u32),
-    /// Requests are granted as they come.
+    /// Requests are processed as they arrive.
     Serving,
 }
 
-/// A request that waits, for status.
+/// A waiting request, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiting {
     /// The lock.
     pub name: LockName,
-    /// Who waits.
+    /// The requesting client.
     pub client: ClientId,
-    /// For what.
+    /// The requested mode.
     pub wanted: Mode,
-    /// Since when.
+    /// Time of the request.
     pub since: Instant,
-    /// How many are before it.
+    /// Number of requests ahead of it in the queue.
     pub ahead: u32,
 }
 
-/// A grant, for status.
+/// A grant, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
-    /// Who holds it.
+    /// The holder.
     pub client: ClientId,
-    /// How.
+    /// The granted mode.
     pub mode: Mode,
-    /// What an unanswered revoke lets it keep.
+    /// The mode that the unanswered revoke, if any, lets the holder keep.
     pub revoke: Option<Mode>,
-    /// The holder was evicted, and is not known to have stopped.
+    /// True if the holder was evicted and is not known to have stopped.
     pub ghost: bool,
-    /// Since when: granted, or revoked.
+    /// Time of the grant or of the revoke.
     pub since: Instant,
 }
 
-/// What the server has done, for status. All since it started.
+/// Event counts since the server started, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Grants.
+    /// Grants made.
     pub grants: u64,
-    /// Revokes because of a request.
+    /// Revokes caused by a request.
     pub revokes: u64,
-    /// Revokes to make room.
+    /// Revokes of idle grants to free entries.
     pub reclaims: u64,
     /// Requests refused.
     pub refusals: u64,
-    /// Releases of grants that had been replaced or were gone.
+    /// Releases of grants that had been replaced or no longer existed.
     pub stale_releases: u64,
-    /// Grants reported in recovery.
+    /// Grants reported during recovery.
     pub recovered: u64,
 }
 
@@ -304,34 +304,35 @@ pub struct LockServer<'m> {
     limits: Limits,
     phase: Phase,
     clients: &'m mut [Client],
-    /// Those of them that are somebody.
+    /// Maps a client id to its index in `clients`.
     roster: Roster<'m>,
-    /// Recorded clients that have not reported everything.
+    /// Number of recorded clients that have not reported all their locks.
     unrecovered: u32,
-    /// Ghosts of which it is not known what they held.
+    /// Number of unfenced evicted clients whose locks are unknown.
     ghosts_unknown: u32,
-    /// Clients that are leaving.
+    /// Number of clients whose entries are being removed.
     leaving: u32,
     table: Table<'m>,
     locks: &'m mut [Lock],
     entries: &'m mut [Entry],
-    /// Entries that were used in this term; the others, and their links, mean nothing yet.
+    /// Number of entries used so far in this term. Higher entries and their links are not
+    /// initialized.
     touched: u32,
-    /// Those of them that are not in use.
+    /// The free entries below `touched`.
     free: List,
-    /// In `Client::entries`, `Client::kept` or `free`.
+    /// Links for `Client::entries`, `Client::retained` and `free`.
     by_client: &'m mut [Link],
-    /// In `Lock::entries`.
+    /// Links for `Lock::entries`.
     by_lock: &'m mut [Link],
-    /// In `Lock::queue`.
+    /// Links for `Lock::queue`.
     in_queue: &'m mut [Link],
-    /// In `Client::outbox`.
+    /// Links for `Client::outbox`.
     in_outbox: &'m mut [Link],
-    /// In `ages`.
-    in_ages: &'m mut [Link],
-    /// Grants that are not being revoked, the least recent first.
-    ages: List,
-    /// Unanswered revokes that make room.
+    /// Links for `lru`.
+    in_lru: &'m mut [Link],
+    /// Grants that are not being revoked, least recently granted first.
+    lru: List,
+    /// Number of unanswered revokes of idle grants.
     reclaims: u32,
     /// Generation of the latest grant.
     generation: u64,
@@ -339,7 +340,7 @@ pub struct LockServer<'m> {
 }
 
 impl<'m> LockServer<'m> {
-    /// A server of valid limits that knows no clients yet.
+    /// Carves a server with no clients. The limits must be valid.
     pub fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<LockServer<'m>, ArenaFull> {
         let entries = limits.entries;
         Ok(LockServer {
@@ -347,9 +348,9 @@ impl<'m> LockServer<'m> {
             phase: Phase::Recording,
             clients: arena.slice(limits.clients, |_| Client {
                 id: ClientId(0),
-                standing: Standing::Nobody,
+                standing: Standing::Unused,
                 entries: List::EMPTY,
-                kept: List::EMPTY,
+                retained: List::EMPTY,
                 outbox: List::EMPTY,
             })?,
             roster: Roster::carve(arena, limits.clients)?,
@@ -369,32 +370,33 @@ impl<'m> LockServer<'m> {
             by_lock: arena.slice(entries, |_| Link::FREE)?,
             in_queue: arena.slice(entries, |_| Link::FREE)?,
             in_outbox: arena.slice(entries, |_| Link::FREE)?,
-            in_ages: arena.slice(entries, |_| Link::FREE)?,
-            ages: List::EMPTY,
+            in_lru: arena.slice(entries, |_| Link::FREE)?,
+            lru: List::EMPTY,
             reclaims: 0,
             generation: 0,
             counters: Counters::default(),
         })
     }
 
-    /// Forgets everything: another term begins. Work: what the last one has used.
+    /// Discards all state for a new term. The work is proportional to what the last term used.
     pub fn reset(&mut self) {
         self.phase = Phase::Recording;
         for client in self.clients.iter_mut() {
-            client.standing = Standing::Nobody;
-            (client.entries, client.kept, client.outbox) = (List::EMPTY, List::EMPTY, List::EMPTY);
+            client.standing = Standing::Unused;
+            (client.entries, client.retained, client.outbox) =
+                (List::EMPTY, List::EMPTY, List::EMPTY);
         }
         self.roster.clear();
         (self.unrecovered, self.ghosts_unknown, self.leaving) = (0, 0, 0);
         self.table.clear();
         self.touched = 0;
-        (self.free, self.ages) = (List::EMPTY, List::EMPTY);
+        (self.free, self.lru) = (List::EMPTY, List::EMPTY);
         (self.reclaims, self.generation) = (0, 0);
         self.counters = Counters::default();
     }
 
-    /// Names a client that an earlier server has recorded: it may hold locks. Before [`start`]
-    /// only.
+    /// Registers a client that an earlier server recorded and that may hold locks. Allowed only
+    /// before [`start`].
     ///
     /// [`start`]: Self::start
     pub fn record(&mut self, id: ClientId) -> Result<(), ClientsFull> {
@@ -406,15 +408,16 @@ impl<'m> LockServer<'m> {
         Ok(())
     }
 
-    /// All recorded clients have been named: recovery begins, and is over if there were none.
+    /// Starts recovery, once all recorded clients are registered. It finishes immediately if there
+    /// are none.
     pub fn start(&mut self) {
         assert!(self.phase == Phase::Recording, "a server starts once");
         self.phase = Phase::Recovering;
         self.check_recovered();
     }
 
-    /// A client has been greeted in this term. One that was recorded is asked what it holds, any
-    /// other is taken to hold nothing. Greeting again changes nothing.
+    /// Handles a client's greeting in this term. A recorded client is asked for its locks, and any
+    /// other client is assumed to hold none. A repeated greeting has no effect.
     pub fn handle_greeting(&mut self, id: ClientId) -> Result<(), GreetingError> {
         let Some(at) = self.client(id) else {
             return match self.add_client(id, Standing::Live) {
@@ -429,13 +432,14 @@ impl<'m> LockServer<'m> {
                 Ok(())
             }
             Standing::Recovering { .. } | Standing::Live => Ok(()),
-            Standing::Nobody | Standing::Leaving(_) | Standing::Ghost(_) => {
+            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => {
                 Err(GreetingError::Gone)
             }
         }
     }
 
-    /// A message from a client. What is returned is to be sent to it at once.
+    /// Handles a message from a client. The returned message, if any, must be sent to the client
+    /// immediately.
     pub fn handle_message(
         &mut self,
         now: Instant,
@@ -448,7 +452,7 @@ impl<'m> LockServer<'m> {
             Standing::Recorded | Standing::Recovering { .. } => {
                 return Err(Violation::NotRecovered);
             }
-            Standing::Nobody | Standing::Leaving(_) | Standing::Ghost(_) => {
+            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => {
                 return Err(Violation::Unknown);
             }
         }
@@ -461,8 +465,8 @@ impl<'m> LockServer<'m> {
         }
     }
 
-    /// A batch of what a recovering client holds, in the order of the names, from where it was
-    /// asked to start; an empty one ends its recovery. After a violation the client can only be
+    /// Handles a batch of a recovering client's locks, sorted by name and starting at the requested
+    /// key. An empty batch completes the client's recovery. After a violation the client must be
     /// evicted.
     pub fn handle_batch(
         &mut self,
@@ -497,18 +501,19 @@ impl<'m> LockServer<'m> {
         Ok(())
     }
 
-    /// The client has unmounted: it holds nothing.
+    /// Releases all locks of a client that has unmounted.
     pub fn farewell(&mut self, id: ClientId) {
         self.leave(id, |_| Leaving::Clean);
     }
 
-    /// The client was evicted: it is not known whether it has stopped. File ranges it could write
-    /// stay held until [`release_ghost`](Self::release_ghost).
+    /// Evicts a client that may not have stopped. The locks under which it could write file data
+    /// are retained until [`release_ghost`](Self::release_ghost).
     pub fn evict(&mut self, id: ClientId) {
         self.leave(id, Leaving::Evicted);
     }
 
-    /// An evicted client is proven to have stopped, or its writes can't be coming any more.
+    /// Releases the retained locks of an evicted client, once it is fenced or its writes can no
+    /// longer arrive.
     pub fn release_ghost(&mut self, id: ClientId) {
         let Some(at) = self.client(id) else { return };
         let client = &mut self.clients[at as usize];
@@ -518,7 +523,7 @@ impl<'m> LockServer<'m> {
                 ghost
             }
             Standing::Leaving(Leaving::Evicted(ghost)) => ghost,
-            Standing::Nobody
+            Standing::Unused
             | Standing::Recorded
             | Standing::Recovering { .. }
             | Standing::Live
@@ -533,8 +538,8 @@ impl<'m> LockServer<'m> {
         }
     }
 
-    /// Does up to `budget` units of work: entries of leaving clients removed, locks looked at after
-    /// recovery, idle grants revoked.
+    /// Does up to `budget` units of work: removes entries of leaving clients, processes locks after
+    /// recovery, and revokes idle grants.
     pub fn step(&mut self, now: Instant, budget: u32) -> More {
         for _ in 0..budget {
             let worked = if self.leaving > 0 {
@@ -553,7 +558,7 @@ impl<'m> LockServer<'m> {
         More::Yes
     }
 
-    /// The next message for this client.
+    /// Returns the next message for this client.
     pub fn poll_message(&mut self, id: ClientId) -> Option<ToClient> {
         let at = self.client(id)?;
         let client = &mut self.clients[at as usize];
@@ -573,32 +578,31 @@ impl<'m> LockServer<'m> {
             return Some(ToClient::Grant { name, generation, mode: entry.mode });
         }
         entry.revoke_due = false;
-        let to = entry.revoke.expect("a revoke that is due");
+        let to = entry.revoke.expect("a revoke is pending");
         Some(ToClient::Revoke { name, generation, to })
     }
 
-    /// Whether there are recorded clients that have neither reported all they hold nor been
-    /// evicted.
+    /// Returns true if some recorded client has neither reported all its locks nor been evicted.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         matches!(self.phase, Phase::Recording | Phase::Recovering)
     }
 
-    /// The clients that recovery waits for.
+    /// Returns the clients that recovery is waiting for.
     pub fn unrecovered(&self) -> impl Iterator<Item = ClientId> + '_ {
         self.clients.iter().filter_map(|client| match client.standing {
             Standing::Recorded | Standing::Recovering { .. } => Some(client.id),
-            Standing::Nobody | Standing::Live | Standing::Leaving(_) | Standing::Ghost(_) => None,
+            Standing::Unused | Standing::Live | Standing::Leaving(_) | Standing::Ghost(_) => None,
         })
     }
 
-    /// The evicted clients whose ghosts hold something, and how many locks; none if that is not
-    /// known, and every inode group is held.
+    /// Returns the evicted clients that have retained locks, each with the number of locks. `None`
+    /// means that the locks are unknown and every inode group is retained.
     pub fn ghosts(&self) -> impl Iterator<Item = (ClientId, Option<u32>)> + '_ {
         self.clients.iter().filter_map(|client| match client.standing {
-            Standing::Ghost(Ghost::Known) => Some((client.id, Some(client.kept.len()))),
+            Standing::Ghost(Ghost::Known) => Some((client.id, Some(client.retained.len()))),
             Standing::Ghost(Ghost::Unknown) => Some((client.id, None)),
-            Standing::Nobody
+            Standing::Unused
             | Standing::Recorded
             | Standing::Recovering { .. }
             | Standing::Live
@@ -606,7 +610,7 @@ impl<'m> LockServer<'m> {
         })
     }
 
-    /// The requests that wait. Those of one lock follow each other, the first in line first.
+    /// Returns the waiting requests, grouped by lock and in queue order.
     pub fn waiting(&self) -> impl Iterator<Item = Waiting> + '_ {
         let queues = (0..self.table.slots())
             .filter_map(|lock| Some((self.table.name(lock)?, self.locks[lock as usize].queue)));
@@ -619,7 +623,8 @@ impl<'m> LockServer<'m> {
         })
     }
 
-    /// Whether somebody waits for a lock that this client has, or waits for itself.
+    /// Returns true if any request, including the client's own, waits for a lock that this client
+    /// holds or has requested.
     #[must_use]
     pub fn is_contended(&self, id: ClientId) -> bool {
         let entries = self.client(id).map_or(List::EMPTY, |at| self.clients[at as usize].entries);
@@ -627,7 +632,7 @@ impl<'m> LockServer<'m> {
         locks.any(|lock| !self.locks[lock as usize].queue.is_empty())
     }
 
-    /// The grants of a lock.
+    /// Returns the grants of a lock.
     pub fn holders(&self, name: &LockName) -> impl Iterator<Item = Holder> + '_ {
         let lock = self.table.find(name).map(|slot| self.locks[slot as usize].entries);
         let indices = lock.unwrap_or(List::EMPTY).iter(self.by_lock);
@@ -637,13 +642,13 @@ impl<'m> LockServer<'m> {
                 client: client.id,
                 mode: entry.mode,
                 revoke: entry.revoke,
-                ghost: !client.standing.answers(),
+                ghost: !client.standing.can_answer(),
                 since: entry.since,
             })
         })
     }
 
-    /// Grants that clients and ghosts have.
+    /// Returns the number of grants, including retained ones.
     #[must_use]
     pub fn granted(&self) -> u32 {
         let taken = (0..self.table.slots()).filter(|lock| self.table.name(*lock).is_some());
@@ -651,7 +656,7 @@ impl<'m> LockServer<'m> {
         entries.filter(|entry| self.entries[*entry as usize].mode != Mode::Null).count() as u32
     }
 
-    /// Entries in use.
+    /// Returns the number of entries in use.
     #[must_use]
     pub fn entries_used(&self) -> u32 {
         self.touched - self.free.len()
@@ -661,7 +666,7 @@ impl<'m> LockServer<'m> {
         self.limits.entries - self.entries_used()
     }
 
-    /// What the server has done.
+    /// Returns the event counts.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
@@ -672,7 +677,7 @@ impl<'m> LockServer<'m> {
     }
 
     fn add_client(&mut self, id: ClientId, standing: Standing) -> Result<u32, ClientsFull> {
-        let free = |client: &Client| client.standing == Standing::Nobody;
+        let free = |client: &Client| client.standing == Standing::Unused;
         let at = self.clients.iter().position(free).ok_or(ClientsFull)?;
         self.clients[at].id = id;
         self.clients[at].standing = standing;
@@ -740,17 +745,17 @@ impl<'m> LockServer<'m> {
         }
         let entry = &mut self.entries[index as usize];
         if entry.mode == Mode::Null {
-            self.ages.exclude(self.in_ages, index);
+            self.lru.exclude(self.in_lru, index);
             if entry.wanted == Mode::Null {
                 self.remove_entry(index);
             }
         } else if entry.revoke.is_none() {
-            self.ages.include(self.in_ages, index);
+            self.lru.include(self.in_lru, index);
         }
         self.process(now, lock);
     }
 
-    /// Takes up a grant that a client reports.
+    /// Restores a grant that a client reports.
     fn restore(&mut self, now: Instant, client: u32, held: &Held) -> Result<(), Violation> {
         if held.mode == Mode::Null {
             return Err(Violation::Order);
@@ -770,11 +775,12 @@ impl<'m> LockServer<'m> {
         entry.since = now;
         self.locks[lock as usize].reported = true;
         self.counters.recovered += 1;
-        self.age(index);
+        self.add_to_lru(index);
         Ok(())
     }
 
-    /// Grants what can be granted of a lock, and revokes what is in the way of the first in line.
+    /// Grants a lock's queued requests while possible, and revokes the grants that conflict with
+    /// the head of the queue.
     fn process(&mut self, now: Instant, lock: u32) {
         if self.is_recovering() && !is_active(Mutant::GrantInRecovery) {
             return;
@@ -787,7 +793,8 @@ impl<'m> LockServer<'m> {
         }
     }
 
-    /// Whether nothing is in the way of the request. What is, is being revoked afterwards.
+    /// Returns true if the request can be granted now. Otherwise starts revoking the conflicting
+    /// grants.
     fn clear_way(&mut self, now: Instant, lock: u32, head: u32) -> bool {
         let Entry { client, wanted, revoke, .. } = self.entries[head as usize];
         let name = self.table.name(lock).expect("a lock with entries has a name");
@@ -803,8 +810,8 @@ impl<'m> LockServer<'m> {
                 continue;
             }
             clear = is_active(Mutant::GrantBeforeRelease);
-            let answers = self.clients[entry.client as usize].standing.answers();
-            if answers && entry.revoke.is_none() {
+            let can_answer = self.clients[entry.client as usize].standing.can_answer();
+            if can_answer && entry.revoke.is_none() {
                 let to = entry.mode.revoked_for(wanted);
                 self.revoke(now, index, to);
                 self.counters.revokes += 1;
@@ -824,21 +831,21 @@ impl<'m> LockServer<'m> {
         entry.since = now;
         self.counters.grants += 1;
         self.send(index);
-        self.ages.exclude(self.in_ages, index);
-        self.age(index);
+        self.lru.exclude(self.in_lru, index);
+        self.add_to_lru(index);
     }
 
-    /// Notes that the grant is the latest. A private zone is held for as long as its client is
-    /// mounted, so it is never idle.
-    fn age(&mut self, index: u32) {
+    /// Adds the grant to the LRU list as the most recent. A private zone is held as long as its
+    /// client is mounted, so it is never treated as idle.
+    fn add_to_lru(&mut self, index: u32) {
         let name = self.table.name(self.entries[index as usize].lock);
         if !matches!(name.map(|name| name.scope()), Some(Scope::Private(_))) {
-            self.ages.include(self.in_ages, index);
+            self.lru.include(self.in_lru, index);
         }
     }
 
     fn revoke(&mut self, now: Instant, index: u32, to: Mode) {
-        self.ages.exclude(self.in_ages, index);
+        self.lru.exclude(self.in_lru, index);
         let entry = &mut self.entries[index as usize];
         entry.revoke = Some(to);
         entry.revoke_due = true;
@@ -853,7 +860,7 @@ impl<'m> LockServer<'m> {
         client.outbox.include(self.in_outbox, index);
     }
 
-    /// The revoke is answered, or there is nobody to answer it.
+    /// Ends a revoke that was answered, or whose client can no longer answer.
     fn end_revoke(&mut self, index: u32) {
         let entry = &mut self.entries[index as usize];
         if entry.reclaim {
@@ -868,7 +875,7 @@ impl<'m> LockServer<'m> {
         }
     }
 
-    /// Whether a request may take an entry, or recovery may need it.
+    /// Fails if the remaining free entries are reserved for recovery.
     fn check_room(&self) -> Result<(), Refusal> {
         let reserved = u64::from(self.unrecovered) * u64::from(self.limits.entries_per_client);
         if self.unrecovered > 0 && u64::from(self.entries_free()) <= reserved {
@@ -883,7 +890,7 @@ impl<'m> LockServer<'m> {
         entries.find(|index| self.entries[*index as usize].client == client)
     }
 
-    /// An entry that was not used in this term, if there is one.
+    /// Initializes and returns an entry that has not been used in this term, if there is one.
     fn touch(&mut self) -> Option<u32> {
         let index = self.touched;
         if index == self.limits.entries {
@@ -895,14 +902,14 @@ impl<'m> LockServer<'m> {
             &mut self.by_lock,
             &mut self.in_queue,
             &mut self.in_outbox,
-            &mut self.in_ages,
+            &mut self.in_lru,
         ] {
             links[index as usize] = Link::FREE;
         }
         Some(index)
     }
 
-    /// An entry of a client that has none for the lock.
+    /// Creates an entry for a client that has none for this lock.
     fn add_entry(&mut self, client: u32, name: LockName) -> Result<u32, Refusal> {
         if self.clients[client as usize].entries.len() >= self.limits.entries_per_client {
             return Err(Refusal::ClientFull);
@@ -921,9 +928,9 @@ impl<'m> LockServer<'m> {
         Ok(index)
     }
 
-    /// Frees an entry, and its lock if that was the last.
+    /// Frees an entry, and its lock if this was the lock's last entry.
     fn remove_entry(&mut self, index: u32) {
-        self.silence(index);
+        self.cancel_pending(index);
         let Entry { client, lock, .. } = self.entries[index as usize];
         self.clients[client as usize].entries.remove(self.by_client, index);
         self.discard(index, lock);
@@ -938,8 +945,8 @@ impl<'m> LockServer<'m> {
         }
     }
 
-    /// Takes an entry's request back, and whatever was to be sent.
-    fn silence(&mut self, index: u32) {
+    /// Cancels an entry's request and its unsent messages.
+    fn cancel_pending(&mut self, index: u32) {
         let entry = &mut self.entries[index as usize];
         entry.wanted = Mode::Null;
         entry.grant_due = false;
@@ -947,7 +954,7 @@ impl<'m> LockServer<'m> {
         self.end_revoke(index);
         self.clients[client as usize].outbox.exclude(self.in_outbox, index);
         self.locks[lock as usize].queue.exclude(self.in_queue, index);
-        self.ages.exclude(self.in_ages, index);
+        self.lru.exclude(self.in_lru, index);
     }
 
     fn leave(&mut self, id: ClientId, how: impl Fn(Ghost) -> Leaving) {
@@ -958,7 +965,7 @@ impl<'m> LockServer<'m> {
                 Ghost::Unknown
             }
             Standing::Live => Ghost::Known,
-            Standing::Nobody | Standing::Leaving(_) | Standing::Ghost(_) => return,
+            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => return,
         };
         let how = how(ghost);
         if how == Leaving::Evicted(Ghost::Unknown) {
@@ -969,19 +976,19 @@ impl<'m> LockServer<'m> {
         self.check_recovered();
     }
 
-    /// Removes one entry of a leaving client, or, after the last, the client.
+    /// Removes one entry of a leaving client, or the client itself after its last entry.
     fn step_leaving(&mut self, now: Instant) {
         let leaving = |client: &Client| matches!(client.standing, Standing::Leaving(_));
         let at = self.clients.iter().position(leaving).expect("a client is leaving");
         let client = &mut self.clients[at];
         let Standing::Leaving(how) = client.standing else { return };
         if let Some(index) = client.entries.pop_front(self.by_client) {
-            self.silence(index);
+            self.cancel_pending(index);
             let Entry { lock, mode, .. } = self.entries[index as usize];
             let name = self.table.name(lock).expect("an entry's lock has a name");
             let writes = mode == Mode::Write && name.covers_file_blocks();
             if writes && matches!(how, Leaving::Evicted(_)) {
-                self.clients[at].kept.push_back(self.by_client, index);
+                self.clients[at].retained.push_back(self.by_client, index);
             } else {
                 self.discard(index, lock);
             }
@@ -989,7 +996,7 @@ impl<'m> LockServer<'m> {
             return;
         }
         let gone = match how {
-            Leaving::Clean => match client.kept.pop_front(self.by_client) {
+            Leaving::Clean => match client.retained.pop_front(self.by_client) {
                 Some(index) => {
                     let lock = self.entries[index as usize].lock;
                     self.discard(index, lock);
@@ -998,14 +1005,14 @@ impl<'m> LockServer<'m> {
                 }
                 None => true,
             },
-            Leaving::Evicted(Ghost::Known) => client.kept.is_empty(),
+            Leaving::Evicted(Ghost::Known) => client.retained.is_empty(),
             Leaving::Evicted(Ghost::Unknown) => false,
         };
         client.standing = match how {
             Leaving::Evicted(ghost) if !gone => Standing::Ghost(ghost),
-            Leaving::Evicted(_) | Leaving::Clean => Standing::Nobody,
+            Leaving::Evicted(_) | Leaving::Clean => Standing::Unused,
         };
-        if client.standing == Standing::Nobody {
+        if client.standing == Standing::Unused {
             self.roster.remove(client.id);
         }
         self.leaving -= 1;
@@ -1023,13 +1030,14 @@ impl<'m> LockServer<'m> {
             if slot + 1 < self.table.slots() { Phase::Resuming(slot + 1) } else { Phase::Serving };
     }
 
-    /// Revokes the least recent grant, if there are too many. Says whether it did.
+    /// Revokes the least recent grant if the table is above the high-water mark. Returns true if it
+    /// did.
     fn step_reclaim(&mut self, now: Instant) -> bool {
         let full = self.entries_used() > self.limits.entries_high;
         if !full || self.is_recovering() || self.reclaims >= self.limits.reclaims {
             return false;
         }
-        let Some(index) = self.ages.front() else { return false };
+        let Some(index) = self.lru.front() else { return false };
         self.revoke(now, index, Mode::Null);
         self.entries[index as usize].reclaim = true;
         self.reclaims += 1;
@@ -1039,11 +1047,11 @@ impl<'m> LockServer<'m> {
 }
 
 impl Standing {
-    /// Whether a revoke can be answered.
-    fn answers(self) -> bool {
+    /// Returns true if a client in this state can answer a revoke.
+    fn can_answer(self) -> bool {
         match self {
             Standing::Recorded | Standing::Recovering { .. } | Standing::Live => true,
-            Standing::Nobody | Standing::Leaving(_) | Standing::Ghost(_) => false,
+            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => false,
         }
     }
 }

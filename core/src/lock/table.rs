@@ -1,28 +1,26 @@
-//! Slots of locks, found by name.
+//! A hash table that maps lock names to slot indices.
 //!
-//! A hash table with chains; both the chains and the list of free slots run through one array.
-//!
-//! What this module deliberately doesn't know: what is kept in a slot.
+//! Collisions are chained. The hash chains and the free list share one array of links.
 
 use super::LockName;
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::list::NONE;
 
-/// Slots of locks, found by name.
+/// A map from lock names to slot indices.
 pub(super) struct Table<'m> {
     /// Name of the lock in each slot.
     names: LazyVec<'m, Option<LockName>>,
-    /// The slot behind each in its chain, or in the list of free slots.
+    /// The next slot in each slot's hash chain, or in the free list.
     chain: LazyVec<'m, u32>,
-    /// First slot of each chain; a power of two of them.
+    /// First slot of each hash chain. The number of buckets is a power of two.
     buckets: &'m mut [u32],
-    /// The first free slot below [`slots_end`](Self::slots_end).
+    /// Head of the free list, which holds only slots below [`slots_end`](Self::slots_end).
     free: u32,
     used: u32,
 }
 
 impl<'m> Table<'m> {
-    /// A table of this many slots, at least 1.
+    /// Carves a table of `slots` slots, which must be at least 1.
     pub(super) fn carve(arena: &mut Arena<'m>, slots: u32) -> Result<Table<'m>, ArenaFull> {
         Ok(Table {
             names: arena.lazy(slots)?,
@@ -33,7 +31,8 @@ impl<'m> Table<'m> {
         })
     }
 
-    /// Frees all slots. Work: the chains, and the slots that were taken since it was done last.
+    /// Frees all slots. The work is proportional to the buckets plus the slots used since the last
+    /// call.
     pub(super) fn clear(&mut self) {
         self.names.clear();
         self.chain.clear();
@@ -54,13 +53,13 @@ impl<'m> Table<'m> {
         self.names.len() as u32
     }
 
-    /// Name of the lock in the slot.
+    /// Returns the name of the lock in `slot`.
     pub(super) fn name(&self, slot: u32) -> Option<LockName> {
         self.names.get(slot as usize).copied().flatten()
     }
 
     fn bucket(&self, name: &LockName) -> usize {
-        // The high bits of the product depend on all of the name's.
+        // The high bits of the hash depend on all bits of the name.
         let bits = self.buckets.len().trailing_zeros();
         name.hash().checked_shr(64 - bits).unwrap_or(0) as usize
     }
@@ -76,7 +75,7 @@ impl<'m> Table<'m> {
         None
     }
 
-    /// A slot for a lock that has none; nothing when all are taken.
+    /// Assigns a slot to a lock that has none. Returns `None` if the table is full.
     pub(super) fn insert(&mut self, name: LockName) -> Option<u32> {
         assert!(self.find(&name).is_none(), "a lock has one slot");
         let slot = match self.free {
@@ -100,9 +99,9 @@ impl<'m> Table<'m> {
         Some(slot)
     }
 
-    /// Frees a slot that is taken.
+    /// Frees a slot that is in use.
     pub(super) fn remove(&mut self, slot: u32) {
-        let name = self.names[slot as usize].take().expect("a slot that is taken");
+        let name = self.names[slot as usize].take().expect("the slot is in use");
         let bucket = self.bucket(&name);
         let next = self.chain[slot as usize];
         let mut at = self.buckets[bucket];

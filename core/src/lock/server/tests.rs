@@ -1,4 +1,4 @@
-//! The server's locks: the matrix, and hostile peers.
+//! Tests of the lock server: the compatibility matrix, recovery, and misbehaving clients.
 
 extern crate std;
 
@@ -67,7 +67,7 @@ fn granted(server: &mut LockServer<'_>, client: ClientId, name: LockName, mode: 
     }
 }
 
-fn silent(server: &mut LockServer<'_>) {
+fn assert_no_messages(server: &mut LockServer<'_>) {
     for client in [A, B, C] {
         assert_eq!(server.poll_message(client), None);
     }
@@ -81,11 +81,13 @@ fn holds(server: &LockServer<'_>, name: LockName) -> Vec<(ClientId, Mode)> {
     server.holders(&name).map(|holder| (holder.client, holder.mode)).collect()
 }
 
-/// Every mode against every mode, of another and of the same client, with the order of messages.
+/// Checks every pair of held and requested modes, from another client and from the holder,
+/// including the order of messages.
 #[test]
 fn compatibility_matrix() {
     use Mode::{Null, Read, Write, WriteOnly};
-    // Granted, then requested by another and by the same client: what the holder is revoked to.
+    // Columns: held, requested, and the mode that the holder is revoked to if another client
+    // requests it and if the holder does.
     let matrix = [
         (Read, Read, None, None),
         (Read, Write, Some(Null), None),
@@ -107,12 +109,12 @@ fn compatibility_matrix() {
                 assert_eq!(waits(&server), [(client, wanted)]);
                 let revoke = ToClient::Revoke { name: name(), generation, to };
                 assert_eq!(server.poll_message(A), Some(revoke), "{held:?} {wanted:?}");
-                silent(&mut server);
+                assert_no_messages(&mut server);
                 keep(&mut server, A, name(), generation, to);
             }
             assert_eq!(waits(&server), []);
             assert!(granted(&mut server, client, name(), wanted) > generation);
-            silent(&mut server);
+            assert_no_messages(&mut server);
             let left = revoked.unwrap_or(held);
             let mut all = std::vec![(client, wanted)];
             if client != A && left != Null {
@@ -124,22 +126,22 @@ fn compatibility_matrix() {
 }
 
 #[test]
-fn who_came_first_is_served_first() {
+fn requests_are_granted_in_arrival_order() {
     let mut server = serving(&LIMITS, &[A, B, C]);
     request(&mut server, A, name(), Mode::Read);
     let first = granted(&mut server, A, name(), Mode::Read);
     request(&mut server, B, name(), Mode::Write);
-    // A read would go with A's, but B's write is before it.
+    // A read is compatible with A's grant, but B's write is ahead of it in the queue.
     request(&mut server, C, name(), Mode::Read);
     assert_eq!(waits(&server), [(B, Mode::Write), (C, Mode::Read)]);
     assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { to: Mode::Null, .. })));
     request(&mut server, A, name(), Mode::Read);
-    silent(&mut server);
+    assert_no_messages(&mut server);
     release(&mut server, A, name(), first);
     let second = granted(&mut server, B, name(), Mode::Write);
     let revoke = ToClient::Revoke { name: name(), generation: second, to: Mode::Read };
     assert_eq!(server.poll_message(B), Some(revoke));
-    silent(&mut server);
+    assert_no_messages(&mut server);
     keep(&mut server, B, name(), second, Mode::Read);
     granted(&mut server, C, name(), Mode::Read);
     granted(&mut server, A, name(), Mode::Read);
@@ -149,40 +151,40 @@ fn who_came_first_is_served_first() {
 }
 
 #[test]
-fn giving_back_concerns_nobody_else() {
+fn release_does_not_affect_other_holders() {
     let mut server = serving(&LIMITS, &[A, B]);
     request(&mut server, A, name(), Mode::Read);
     request(&mut server, B, name(), Mode::Read);
     let generation = granted(&mut server, A, name(), Mode::Read);
     granted(&mut server, B, name(), Mode::Read);
     release(&mut server, A, name(), generation);
-    silent(&mut server);
+    assert_no_messages(&mut server);
     assert_eq!(holds(&server, name()), [(B, Mode::Read)]);
 }
 
 #[test]
-fn what_crosses_on_the_way_is_told_apart() {
+fn generations_resolve_crossing_messages() {
     let mut server = serving(&LIMITS, &[A, B]);
     request(&mut server, A, name(), Mode::Write);
     let first = granted(&mut server, A, name(), Mode::Write);
-    // A gives back unasked while the revoke is on its way: that is the answer.
+    // A releases voluntarily while the revoke is in flight. That release answers the revoke.
     request(&mut server, B, name(), Mode::Read);
     assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { .. })));
     release(&mut server, A, name(), first);
     let second = granted(&mut server, B, name(), Mode::Read);
-    // A's answer to it, and a repetition, change nothing, nor does one under B's grant.
+    // Further releases by A have no effect, even with the generation of B's grant.
     for generation in [first, second, 0, u64::MAX] {
         release(&mut server, A, name(), generation);
     }
     release(&mut server, B, name(), first);
     assert_eq!(holds(&server, name()), [(B, Mode::Read)]);
     assert_eq!(server.counters().stale_releases, 5);
-    // Given back before the revoke was even sent: it isn't sent any more.
+    // A revoke is not sent if the grant is released first.
     request(&mut server, A, name(), Mode::Write);
     release(&mut server, B, name(), second);
     assert_eq!(server.poll_message(B), None);
     granted(&mut server, A, name(), Mode::Write);
-    // Nobody can give back what has not been sent, or keep more than was granted.
+    // A client cannot release a grant that has not been sent, or keep more than it was granted.
     request(&mut server, B, group(1), Mode::WriteOnly);
     release(&mut server, B, group(1), 4);
     let generation = granted(&mut server, B, group(1), Mode::WriteOnly);
@@ -211,7 +213,7 @@ fn a_second_request_is_a_violation() {
 }
 
 #[test]
-fn status_says_who_waits_for_whom() {
+fn status_lists_waiters_and_holders() {
     let mut server = serving(&LIMITS, &[A, B, C]);
     request(&mut server, A, name(), Mode::Write);
     request(&mut server, B, name(), Mode::Read);
@@ -250,22 +252,22 @@ fn a_request_without_room_is_refused() {
     assert_eq!(refused(&mut server, A, 4), Refusal::ClientFull);
     assert_eq!(refused(&mut server, C, 4), Refusal::Full);
     assert_eq!(server.handle_greeting(ClientId(4)), Err(GreetingError::Full));
-    // Above the mark the least recent grant is revoked, one at a time.
+    // Above the high-water mark, the least recent grants are revoked one at a time.
     let first = granted(&mut server, A, group(0), Mode::Read);
     granted(&mut server, A, group(1), Mode::Read);
     work(&mut server);
     let revoke = ToClient::Revoke { name: group(0), generation: first, to: Mode::Null };
     assert_eq!(server.poll_message(A), Some(revoke));
     work(&mut server);
-    silent_but_grants(&mut server);
+    assert_only_grants(&mut server);
     release(&mut server, A, group(0), first);
     work(&mut server);
-    silent_but_grants(&mut server);
+    assert_only_grants(&mut server);
     request(&mut server, C, group(4), Mode::Read);
     granted(&mut server, C, group(4), Mode::Read);
 }
 
-fn silent_but_grants(server: &mut LockServer<'_>) {
+fn assert_only_grants(server: &mut LockServer<'_>) {
     for client in [A, B, C] {
         while let Some(message) = server.poll_message(client) {
             assert!(matches!(message, ToClient::Grant { .. }), "{message:?}");
@@ -274,7 +276,7 @@ fn silent_but_grants(server: &mut LockServer<'_>) {
 }
 
 #[test]
-fn a_private_zone_is_never_idle() {
+fn private_zone_is_never_reclaimed() {
     let limits =
         Limits { clients: 3, entries: 4, entries_per_client: 1, entries_high: 1, reclaims: 1 };
     let mut server = serving(&limits, &[A, B, C]);
@@ -283,8 +285,8 @@ fn a_private_zone_is_never_idle() {
         granted(&mut server, client, LockName::private(client), Mode::Write);
     }
     work(&mut server);
-    silent(&mut server);
-    // Who gets it knows that the client has gone.
+    assert_no_messages(&mut server);
+    // A client that is granted another's private zone knows that the other client is gone.
     request(&mut server, C, LockName::private(A), Mode::Write);
     assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { .. })));
     server.evict(A);
@@ -309,7 +311,7 @@ fn farewell_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_an_evicted_client_may_write_stays_held() {
+fn evicted_clients_write_locks_are_retained() {
     let mut server = serving(&LIMITS, &[A, B]);
     request(&mut server, A, name(), Mode::Write);
     request(&mut server, A, group(1), Mode::Read);
@@ -319,10 +321,11 @@ fn what_an_evicted_client_may_write_stays_held() {
     request(&mut server, B, LockName::RENAME, Mode::Write);
     server.evict(A);
     work(&mut server);
-    // Readers and what covers no file blocks are gone; the writer of file blocks is not.
+    // Read grants and locks that cover no file data are released. The write grant on file data is
+    // retained.
     granted(&mut server, B, group(1), Mode::Write);
     granted(&mut server, B, LockName::RENAME, Mode::Write);
-    silent(&mut server);
+    assert_no_messages(&mut server);
     assert_eq!(server.ghosts().collect::<Vec<_>>(), [(A, Some(1))]);
     assert!(server.holders(&name()).all(|holder| holder.ghost));
     assert_eq!(server.handle_greeting(A), Err(GreetingError::Gone));
@@ -370,8 +373,8 @@ fn nothing_is_granted_until_all_have_reported() {
     work(&mut server);
     assert!(server.is_recovering());
     assert_eq!(server.unrecovered().collect::<Vec<_>>(), [B]);
-    silent(&mut server);
-    // B has nothing to report: as soon as that is said, all that waited goes on.
+    assert_no_messages(&mut server);
+    // B has nothing to report. As soon as it says so, the delayed requests proceed.
     server.handle_greeting(B).unwrap();
     server.poll_message(B);
     server.handle_batch(Instant(0), B, &[]).unwrap();
@@ -385,7 +388,7 @@ fn nothing_is_granted_until_all_have_reported() {
 }
 
 #[test]
-fn crooked_batches_are_violations() {
+fn invalid_batches_are_violations() {
     let mut server = recovering(&[A, B]);
     assert_eq!(server.handle_batch(Instant(0), C, &[]), Err(Violation::Unknown));
     assert_eq!(server.handle_batch(Instant(0), A, &[]), Err(Violation::NotRecovering));
@@ -403,7 +406,7 @@ fn crooked_batches_are_violations() {
 }
 
 #[test]
-fn a_client_that_never_reported_may_write_anywhere() {
+fn eviction_before_recovery_retains_all_unreported_groups() {
     let mut server = recovering(&[A, B]);
     server.handle_greeting(B).unwrap();
     server.poll_message(B);
@@ -413,7 +416,7 @@ fn a_client_that_never_reported_may_write_anywhere() {
     server.evict(A);
     work(&mut server);
     assert_eq!(server.ghosts().collect::<Vec<_>>(), [(A, None)]);
-    // Where B reads, A could not write; and an index holds no file blocks.
+    // A cannot have been writing where B holds a read grant, and an index covers no file data.
     request(&mut server, B, group(0), Mode::Write);
     granted(&mut server, B, group(0), Mode::Write);
     let index = LockName::index(crate::format::key::IndexKind::MetaSeq, 0);
@@ -421,14 +424,14 @@ fn a_client_that_never_reported_may_write_anywhere() {
     granted(&mut server, B, index, Mode::WriteOnly);
     request(&mut server, B, group(1), Mode::Read);
     work(&mut server);
-    silent(&mut server);
+    assert_no_messages(&mut server);
     server.release_ghost(A);
     work(&mut server);
     granted(&mut server, B, group(1), Mode::Read);
 }
 
 #[test]
-fn room_is_kept_for_what_may_be_reported() {
+fn entries_are_reserved_for_unrecovered_clients() {
     let limits = Limits { entries: 32, entries_high: 24, ..LIMITS };
     let mut server = recovering_within(&limits, &[A]);
     server.handle_greeting(B).unwrap();
@@ -447,7 +450,7 @@ fn room_is_kept_for_what_may_be_reported() {
 }
 
 #[test]
-fn limits_must_go_together() {
+fn inconsistent_limits_are_rejected() {
     assert_eq!(LIMITS.validate(), Ok(()));
     assert_eq!(Limits { clients: 0, ..LIMITS }.validate(), Err(LimitsError::Range));
     assert_eq!(Limits { entries_high: 64, ..LIMITS }.validate(), Err(LimitsError::HighWater));
@@ -459,9 +462,9 @@ fn any_mode() -> impl Strategy<Value = Mode> {
 }
 
 proptest! {
-    /// Whatever clients say, in whatever order: refused or taken, and never the end of the server.
+    /// Any sequence of client messages is accepted or rejected without breaking the server.
     #[test]
-    fn no_client_upsets_the_server(
+    fn arbitrary_client_messages_keep_server_consistent(
         recorded in 0u64..3,
         events in proptest::collection::vec(
             (0u8..10, 0u64..4, 0u64..4, any_mode(), 0u64..6), 0..200
@@ -512,7 +515,7 @@ proptest! {
                 }
             }
         }
-        // When all have gone, nothing is left.
+        // No state remains after all clients have left.
         for id in 0..4 {
             server.evict(ClientId(id));
             server.release_ghost(ClientId(id));
@@ -525,7 +528,7 @@ proptest! {
 }
 
 #[test]
-fn after_a_reset_there_is_nothing_left_of_the_term_before() {
+fn reset_discards_state_of_previous_term() {
     let mut server = recovering(&[A, B]);
     server.handle_greeting(A).unwrap();
     assert!(server.poll_message(A).is_some());
