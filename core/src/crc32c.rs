@@ -1,11 +1,11 @@
 //! CRC-32C (Castagnoli, RFC 3720 appendix B.4): the checksum of blocks and frames.
 //!
-//! Two implementations that must agree: a table for every machine, and the SSE4.2 instruction in
-//! three interleaved streams where the processor has it. The crate `crc32c` links std and so can't
-//! be used here; tests use it as the oracle.
+//! There are two implementations, which must agree: a portable table-driven one, and one that uses
+//! the SSE4.2 instruction in three interleaved streams. The `crc32c` crate links std and cannot be
+//! used here; the tests use it as an oracle.
 //!
-//! The state is kept without the initial and final inversion, so that a checksum can be *seeded*
-//! with any 32 bits: a volume's secret makes blocks of another origin fail the check.
+//! The raw state excludes the initial and final inversion, so a checksum can be *seeded* with any
+//! 32-bit value. Seeding with a volume's secret makes blocks from any other source fail the check.
 
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
@@ -25,13 +25,14 @@ const TABLE: [u32; 256] = {
     table
 };
 
-/// The standard checksum of `bytes`: all-ones seed, inverted at the end.
+/// Returns the standard checksum of `bytes`: all-ones initial state, inverted at the end.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     !update(!0, bytes)
 }
 
-/// The checksum of `bytes` seeded with a volume's secret. Equal to [`crc32c`] when `seed` is 0.
+/// Returns the checksum of `bytes` seeded with a volume's secret. Equal to [`crc32c`] when `seed`
+/// is 0.
 #[must_use]
 pub fn crc32c_seeded(seed: u32, bytes: &[u8]) -> u32 {
     !update(!seed, bytes)

@@ -1,88 +1,88 @@
-//! Why an operation stopped: it must wait, or it has failed.
+//! The reasons why an operation stops: it must wait, or it has failed.
 //!
 //! Restartable functions return `Result<T, Stop>`. [`Stop::Wait`] is not an error: the caller parks
-//! the request, and runs the same function again from the top once the named thing has happened.
-//! Until its last `?` such a function has changed nothing that another could see.
+//! the request, and runs the same function again from the top once the awaited event has occurred.
+//! Such a function makes no externally visible change before its last `?`.
 
 use outrider_hal::{BlockNo, IoError};
 
-/// Why a restartable function did not finish.
+/// The reason why a restartable function did not finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// Run it again from the top when this has happened.
+    /// Run the function again from the top after this event.
     Wait(Wait),
-    /// It can't be done.
+    /// The operation failed.
     Fail(Error),
 }
 
-/// What a parked request waits for.
+/// The event that a parked request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// The block is being read.
+    /// Completion of the I/O on this block.
     Block(BlockNo),
-    /// A frame of the block cache; one waiter is woken for each frame that becomes free.
+    /// A free frame in the block cache. One waiter is woken for each frame that becomes free.
     Frame,
-    /// The next commit: the open one has no room left for what the request may change.
+    /// The next commit. The open one has no room for the request's changes.
     Commit,
-    /// Nothing: injected by tests to prove that the function can be run again from the top.
+    /// No event. Tests inject this to check that the function is restartable.
     Again,
 }
 
-/// Why an operation can't be done.
+/// The reason why an operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Error {
-    /// A block does not hold what the reference to it promised.
+    /// A block is corrupt, or does not match the reference to it.
     Corrupt {
         /// Address of the block that was read.
         blkno: BlockNo,
-        /// Which check failed.
+        /// The check that failed.
         what: Corruption,
     },
-    /// The device failed to transfer a block.
+    /// A read or write of a block failed.
     Io {
         /// Address of the block.
         blkno: BlockNo,
-        /// What the device said.
+        /// The device's error.
         error: IoError,
     },
-    /// The volume has no space left for this.
+    /// The volume has no space for the operation.
     NoSpace,
-    /// The record to be created exists.
+    /// The record to be created already exists.
     Exists,
-    /// The record doesn't exist.
+    /// The record does not exist.
     NotFound,
 }
 
-/// The check that a block failed. One variant for each check, in the order they are made.
+/// The check that a block failed. The variants are in the order of the checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Corruption {
     /// The checksum doesn't match the bytes.
     Checksum,
-    /// A block of another kind stands here.
+    /// The block is of a different kind.
     Kind,
-    /// A block of another volume stands here.
+    /// The block belongs to a different volume.
     Volume,
     /// The block was written for another address.
     Misdirected,
-    /// An older or newer block than the one referred to stands here.
+    /// The block is older or newer than the referenced version.
     Stale,
     /// A count, length or offset points outside the block.
     Bounds,
-    /// The items are not in order, or lie outside the range their parent gives.
+    /// The items are unsorted, or outside the key range given by their parent.
     Order,
-    /// The level in the tree is not the one its parent gives.
+    /// The tree level is not the one expected from the parent.
     Level,
     /// A reserved byte is not zero.
     Reserved,
-    /// A field holds a value that has no meaning.
+    /// A field has an invalid value.
     Value,
-    /// Two structures that must agree don't.
+    /// Two structures that must agree are inconsistent.
     Mismatch,
 }
 
 impl Corruption {
-    /// Whether it may come from a root that is out of date: something else stands where the root
-    /// says that a block is.
+    /// Returns true if a stale root can cause this error, because the referenced address has been
+    /// reused for other data.
     #[must_use]
     pub fn is_stale(self) -> bool {
         match self {

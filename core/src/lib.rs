@@ -1,16 +1,16 @@
-//! Outrider's core: everything that is Outrider, and no input or output.
+//! Outrider's core: the file system logic, without any I/O.
 //!
-//! A node (a server, a mount, a voter) is a plain state machine: events come in, bounded work is
-//! done, actions come out; see [`node`]. In `docs/internals`, `design.md` says why things are as
-//! they are, `format.md` and `wire.md` what the bytes on the device and between nodes mean.
+//! A node (a server, a mount or a voter) is a state machine that consumes events, does bounded work
+//! and produces actions; see [`node`]. In `docs/internals`, `design.md` gives the design rationale,
+//! and `format.md` and `wire.md` specify the on-disk and wire formats.
 //!
 //! # Architecture invariants
 //!
-//! * No allocation: every byte of memory is carved from one region at the start ([`arena`]).
-//! * No clock, no thread, no socket, no file: a run is a pure function of its events.
-//! * No interior mutability, no callback, no `async`.
-//! * Whatever came from a disk, a network or a user is parsed once, into a type that says so, and
-//!   never asserted.
+//! * No allocation: all memory is carved from one region at startup ([`arena`]).
+//! * No clocks, threads, sockets or files: a run is a pure function of its events.
+//! * No interior mutability, callbacks or `async`.
+//! * Input from a disk, the network or a user is parsed once into a validated type. It is never
+//!   checked by assertions.
 #![no_std]
 
 pub mod alloc;

@@ -1,4 +1,4 @@
-//! What a node is: events in, bounded work, actions out.
+//! The node interface: events in, bounded work, actions out.
 //!
 //! ```text
 //!            handle(now, Event)                  poll_action() -> Action
@@ -7,60 +7,60 @@
 //!            recv_space / Received               send_bytes / Sent
 //! ```
 //!
-//! The driver (the pump over a platform, or the simulator) hands over what has happened, lets the
-//! node work, and carries out the actions until there are none. After each call of
-//! [`handle`](Node::handle) or [`step`](Node::step) the answers of the `poll_` functions may have
-//! changed. Bytes of connections don't travel in events: the driver reads straight into
-//! [`recv_space`](Node::recv_space) and writes straight from [`send_bytes`](Node::send_bytes), so a
-//! node that can't take more shows an empty space, and the peer feels it through TCP.
+//! The driver (the pump on a real platform, or the simulator) delivers events, steps the node, and
+//! executes its actions until there are none. Any call of [`handle`](Node::handle) or
+//! [`step`](Node::step) may change the results of the `poll_` functions.
 //!
-//! What this module deliberately doesn't know: any kind of node.
+//! Events do not carry connection data. The driver reads directly into
+//! [`recv_space`](Node::recv_space) and writes directly from [`send_bytes`](Node::send_bytes). A
+//! node that cannot accept more input returns an empty buffer, which applies backpressure to the
+//! peer through TCP.
 
 use outrider_hal::{BlockRequest, Completion, Endpoint, Instant, StreamId};
 
-/// Something that has happened to a node.
+/// An input to a node.
 #[derive(Debug)]
 pub enum Event<'m> {
-    /// A block request finished; its buffer is the node's again.
+    /// A block request completed. The node owns its buffer again.
     Completed(Completion<'m>),
     /// A peer connected to the endpoint the node listens at.
     Accepted(StreamId),
-    /// The connection attempt of this number succeeded.
+    /// A connection attempt succeeded.
     Connected {
         /// The number given in [`Action::Connect`].
         attempt: u32,
         /// The new connection.
         stream: StreamId,
     },
-    /// The connection attempt of this number failed.
+    /// A connection attempt failed.
     ConnectFailed {
         /// The number given in [`Action::Connect`].
         attempt: u32,
     },
-    /// The endpoint asked for can't be listened at now. The node tries again when it wants to.
+    /// Listening at the requested endpoint failed. The node decides when to retry.
     ListenFailed,
-    /// This many bytes were put at the start of [`Node::recv_space`].
+    /// Bytes were written to the start of [`Node::recv_space`].
     Received {
         /// The connection they came from.
         stream: StreamId,
-        /// How many; at least one.
+        /// The number of bytes; at least one.
         len: usize,
     },
-    /// This many bytes from the start of [`Node::send_bytes`] were sent.
+    /// Bytes from the start of [`Node::send_bytes`] were sent.
     Sent {
         /// The connection they went to.
         stream: StreamId,
-        /// How many; at least one.
+        /// The number of bytes; at least one.
         len: usize,
     },
-    /// The connection has ended. Nothing more is heard of it.
+    /// The connection has ended. No further event refers to it.
     Closed(StreamId),
 }
 
-/// Something the node wants done.
+/// An output of a node, for the driver to execute.
 #[derive(Debug)]
 pub enum Action<'m> {
-    /// Submit this to the block device.
+    /// Submit this request to the block device.
     Block(BlockRequest<'m>),
     /// Accept connections at this endpoint.
     Listen(Endpoint),
@@ -68,56 +68,56 @@ pub enum Action<'m> {
     Unlisten,
     /// Connect; answered by [`Event::Connected`] or [`Event::ConnectFailed`].
     Connect {
-        /// Names the attempt.
+        /// Identifies the attempt.
         attempt: u32,
-        /// Where to.
+        /// The endpoint to connect to.
         to: Endpoint,
     },
-    /// End the connection. No event follows.
+    /// Close the connection. No event follows.
     Close(StreamId),
 }
 
-/// Whether a node has more to do right now.
+/// Indicates whether a node has more work to do immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum More {
-    /// Call `step` again soon: the work budget ended before the work did.
+    /// The work budget ran out. Call `step` again soon.
     Yes,
-    /// Nothing until the next event or timeout.
+    /// There is no work until the next event or timeout.
     No,
 }
 
 /// A server, a mount or a voter, as its driver sees it.
 pub trait Node<'m> {
-    /// Takes note of an event. Cheap: the work it leads to is done by [`step`](Self::step).
+    /// Records an event. This is cheap: [`step`](Self::step) does the resulting work.
     fn handle(&mut self, now: Instant, event: Event<'m>);
 
     /// Does a bounded amount of work, including what has become due by `now`.
     fn step(&mut self, now: Instant) -> More;
 
-    /// The next action. The driver carries out actions in this order.
+    /// Returns the next action. The driver executes actions in this order.
     fn poll_action(&mut self) -> Option<Action<'m>>;
 
-    /// When `step` must run next although nothing happens.
+    /// Returns the time at which `step` must be called even if no event occurs.
     fn poll_timeout(&self) -> Option<Instant>;
 
-    /// Where the next bytes received from this connection go. Empty while the node can't take any,
-    /// and for connections it doesn't know.
+    /// Returns the buffer for the next bytes received on this connection. It is empty while the
+    /// node cannot accept input, and for unknown connections.
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8];
 
-    /// The next bytes to send on this connection. Empty when there are none.
+    /// Returns the next bytes to send on this connection, which may be empty.
     fn send_bytes(&self, stream: StreamId) -> &[u8];
 }
 
-/// A node that needs nothing but a device: no peers, and no time.
+/// A node that uses only a block device, and neither the network nor a clock.
 pub trait OnDevice<'m> {
     /// Does a bounded amount of work.
     fn step(&mut self) -> More;
 
-    /// The next request to the device.
+    /// Returns the next block request.
     fn poll_request(&mut self) -> Option<BlockRequest<'m>>;
 
-    /// A request finished; its buffer is the node's again.
+    /// Handles a completed request. The node owns its buffer again.
     fn on_completed(&mut self, completion: Completion<'m>);
 }
 

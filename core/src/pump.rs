@@ -1,7 +1,7 @@
-//! Drives a node on a platform: moves what has happened in, and what is wanted out.
+//! The event loop that drives a node on a platform: it delivers events and executes actions.
 //!
-//! This is the one file of the core that is generic over the platform. The simulator has a driver
-//! of its own.
+//! This is the only file of the core that is generic over the platform. The simulator has its own
+//! driver.
 //!
 //! # One turn
 //!
@@ -11,17 +11,16 @@
 //!
 //! # Invariants
 //!
-//! * A turn does a bounded amount of work ([`PumpLimits`]) and never waits. When a bound ended it,
-//!   or an event came after the last step, it asks for another turn at once.
-//! * Actions are carried out in the node's order. A block request that the device's queue has no
-//!   room for stays at the head, and those behind it wait, until it has been taken.
-//! * The node hears of a connection only between its `Accepted` or `Connected` and its `Closed`, or
-//!   the node's own `Close`.
-//! * A connection that the pump has no room to follow is not accepted, or its attempt fails.
-//! * Bytes go straight from the network into the node's space, and from the node's bytes into the
-//!   network. None wait in here.
+//! * A turn does a bounded amount of work ([`PumpLimits`]) and never blocks. It returns
+//!   [`Wake::Now`] if it reached a limit, or if an event was delivered after the last step.
+//! * Actions are executed in the node's order. A block request that does not fit in the device's
+//!   queue stays in `deferred`, and later actions wait until the device has accepted it.
+//! * The node receives events for a connection only between its `Accepted` or `Connected` and
+//!   either its `Closed` or the node's own `Close`.
+//! * If the connection table is full, no connection is accepted and connection attempts fail.
+//! * Data moves directly between the network and the node's buffers. The pump buffers none.
 //!
-//! What this module deliberately doesn't know: any kind of node, any platform, and how to sleep.
+//! The platform does the sleeping between turns.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::node::{Action, Event, More, Node};
@@ -31,25 +30,25 @@ use outrider_hal::{BlockDevice, Clock, Instant, NetError, Network, StreamId};
 #[cfg(test)]
 mod tests;
 
-/// How much a pump follows, and how much one turn does.
+/// The size of a pump's connection table, and the work limits of one turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PumpLimits {
-    /// Connections followed at a time, attempts included.
+    /// Maximum number of connections, including attempts.
     pub streams: u32,
-    /// Completions handed over in a turn.
+    /// Completions delivered per turn.
     pub completions: u32,
-    /// Connections accepted in a turn.
+    /// Connections accepted per turn.
     pub accepts: u32,
-    /// Reads, and writes, on each connection in a turn.
+    /// Reads, and writes, per connection and turn.
     pub transfers: u32,
-    /// Steps of the node in a turn.
+    /// Node steps per turn.
     pub steps: u32,
-    /// Actions carried out after a step.
+    /// Actions executed after each step.
     pub actions: u32,
 }
 
 impl PumpLimits {
-    /// Limits that suit a device with a queue of some dozens.
+    /// Limits for a device with a queue depth of a few dozen.
     pub const DEFAULT: PumpLimits = PumpLimits {
         streams: 64,
         completions: 128,
@@ -59,7 +58,7 @@ impl PumpLimits {
         actions: 128,
     };
 
-    /// Whether a node gets anywhere with these limits: each turn can do some of everything.
+    /// Returns true if no limit is zero, so that each turn can make progress on every kind of work.
     #[must_use]
     pub fn validate(&self) -> bool {
         let PumpLimits { streams, completions, accepts, transfers, steps, actions } = *self;
@@ -67,28 +66,28 @@ impl PumpLimits {
     }
 }
 
-/// What the platform should wait for before the next turn.
+/// The condition that the platform should wait for before the next turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Wake {
-    /// Nothing: there is more to do.
+    /// Do not wait: there is more work.
     Now,
-    /// A completion, anything on the network, or this time.
+    /// A completion, a network event, or this time.
     At(Instant),
-    /// A completion, or anything on the network.
+    /// A completion or a network event.
     Event,
 }
 
-/// Why a pump can't be built.
+/// The reason why a pump cannot be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PumpError {
-    /// The limits let nothing happen.
+    /// A limit is zero.
     Limits,
-    /// The arena has no room.
+    /// The arena is full.
     Memory(ArenaFull),
 }
 
-/// A connection that is followed.
+/// An entry of the connection table.
 #[derive(Debug, Clone, Copy)]
 struct Link {
     stream: StreamId,
@@ -96,12 +95,12 @@ struct Link {
     attempt: Option<u32>,
 }
 
-/// What looking at a connection came to.
+/// The result of polling a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flow {
-    /// Nothing more can be moved now.
+    /// No more data can be transferred now.
     Idle,
-    /// The bound was reached, or an event was handed over.
+    /// The limit was reached, or an event was delivered.
     More,
     /// The connection has ended.
     Ended,
@@ -115,7 +114,7 @@ pub struct Pump<'m, N, D, W, C> {
     clock: C,
     limits: PumpLimits,
     sessions: &'m mut [Option<Link>],
-    /// The block request that the device had no room for.
+    /// A block request that did not fit in the device's queue.
     deferred: Option<Action<'m>>,
 }
 
@@ -126,7 +125,7 @@ where
     W: Network,
     C: Clock,
 {
-    /// Puts a node and its platform together.
+    /// Creates a pump for a node and its platform.
     pub fn new(
         node: N,
         device: D,
@@ -142,37 +141,37 @@ where
         Ok(Pump { node, device, network, clock, limits, sessions, deferred: None })
     }
 
-    /// Counts, in a measuring arena, what [`new`](Self::new) carves.
+    /// Accounts in a measuring arena for the memory that [`new`](Self::new) carves.
     pub fn measure(limits: &PumpLimits, arena: &mut Arena<'_>) -> Result<(), ArenaFull> {
         arena.slice::<Option<Link>>(limits.streams, |_| None).map(drop)
     }
 
-    /// The node.
+    /// Returns the node.
     pub fn node(&self) -> &N {
         &self.node
     }
 
-    /// The node, for what its owner asks of it between turns.
+    /// Returns the node, for calls by its owner between turns.
     pub fn node_mut(&mut self) -> &mut N {
         &mut self.node
     }
 
-    /// The block device, for what its platform does to it between turns.
+    /// Returns the block device, for use by the platform between turns.
     pub fn device_mut(&mut self) -> &mut D {
         &mut self.device
     }
 
-    /// The network, for what its platform does to it between turns.
+    /// Returns the network, for use by the platform between turns.
     pub fn network_mut(&mut self) -> &mut W {
         &mut self.network
     }
 
-    /// The clock.
+    /// Returns the clock.
     pub fn clock_mut(&mut self) -> &mut C {
         &mut self.clock
     }
 
-    /// Does one turn, and says what the next one waits for.
+    /// Runs one turn, and returns the condition to wait for before the next.
     pub fn turn(&mut self) -> Wake {
         let mut more = self.take_completions();
         more |= self.accept();
@@ -182,9 +181,9 @@ where
         if more { Wake::Now } else { self.rest() }
     }
 
-    /// Has the node do what a call into it has led to, in at most so many steps: as a turn does,
-    /// but what has come from the platform waits for the next turn. `see` is shown the node after
-    /// each step. Says what that turn waits for.
+    /// Runs the work that a direct call into the node has produced, for at most `steps` steps.
+    /// Unlike a turn, this does not poll the platform for input. `see` is called with the node
+    /// after each step. Returns the condition to wait for before the next turn.
     pub fn follow_up(&mut self, steps: u32, mut see: impl FnMut(&mut N)) -> Wake {
         for _ in 0..steps {
             let now = self.clock.now();
@@ -197,7 +196,7 @@ where
         Wake::Now
     }
 
-    /// What to wait for when there is nothing to do.
+    /// Returns the condition to wait for when there is no work.
     fn rest(&mut self) -> Wake {
         match self.node.poll_timeout() {
             Some(at) if at <= self.clock.now() => Wake::Now,
@@ -206,7 +205,7 @@ where
         }
     }
 
-    /// Hands completions over; `true` when there may be more.
+    /// Delivers completions. Returns true if there may be more.
     fn take_completions(&mut self) -> bool {
         for _ in 0..self.limits.completions {
             let Some(completion) = self.device.poll() else {
@@ -218,7 +217,7 @@ where
         true
     }
 
-    /// Accepts connections while they can be followed; `true` when there may be more.
+    /// Accepts connections while the table has room. Returns true if there may be more.
     fn accept(&mut self) -> bool {
         for _ in 0..self.limits.accepts {
             let Some(free) = self.sessions.iter_mut().find(|session| session.is_none()) else {
@@ -234,7 +233,7 @@ where
         true
     }
 
-    /// Moves received bytes into the node; `true` when there may be more.
+    /// Delivers received bytes to the node. Returns true if there may be more.
     fn receive(&mut self) -> bool {
         let mut more = false;
         for index in 0..self.sessions.len() {
@@ -254,7 +253,7 @@ where
         more
     }
 
-    /// Sees how a connection attempt is doing.
+    /// Polls a connection attempt.
     fn follow_attempt(&mut self, index: usize, stream: StreamId, attempt: u32) -> Flow {
         let ready = match self.network.stream(stream) {
             Some(connection) => connection.write_ready(),
@@ -266,7 +265,7 @@ where
                 self.sessions[index] = Some(Link { stream, attempt: None });
                 let now = self.clock.now();
                 self.node.handle(now, Event::Connected { attempt, stream });
-                // Its first bytes may have come already.
+                // Data may have arrived already.
                 Flow::More
             }
             Err(_) => Flow::Ended,
@@ -298,7 +297,7 @@ where
         Flow::More
     }
 
-    /// Forgets a connection that has ended, and tells the node.
+    /// Removes a connection that has ended, and notifies the node.
     fn end(&mut self, index: usize, session: Link) {
         self.sessions[index] = None;
         self.network.close(session.stream);
@@ -310,7 +309,7 @@ where
         self.node.handle(now, event);
     }
 
-    /// Lets the node work and carries out what it wants; `true` when it has more to do.
+    /// Steps the node and executes its actions. Returns true if it has more work.
     fn work(&mut self) -> bool {
         let mut more = false;
         for _ in 0..self.limits.steps {
@@ -328,7 +327,8 @@ where
         more
     }
 
-    /// Carries out actions; `true` when there may be more, or one was answered at once.
+    /// Executes actions. Returns true if there may be more, or if one immediately produced an
+    /// event.
     fn act(&mut self) -> bool {
         let mut answered = false;
         for _ in 0..self.limits.actions {
@@ -363,7 +363,7 @@ where
         true
     }
 
-    /// Starts an attempt; `false` when it has failed already.
+    /// Starts a connection attempt. Returns false if it failed immediately.
     fn connect(&mut self, attempt: u32, to: outrider_hal::Endpoint) -> bool {
         let Some(free) = self.sessions.iter_mut().find(|session| session.is_none()) else {
             return false;
@@ -386,7 +386,8 @@ where
         }
     }
 
-    /// Moves the node's bytes into the network; `true` when the node must hear of it in a step.
+    /// Sends the node's pending bytes. Returns true if that delivered an event, so that the node
+    /// needs another step.
     fn send(&mut self) -> bool {
         let mut more = false;
         for index in 0..self.sessions.len() {

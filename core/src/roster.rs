@@ -1,64 +1,62 @@
-//! Slots of clients, found by the client's number.
+//! A sorted array that maps client ids to slot indices.
 //!
 //! # Invariants
 //!
 //! * A client has at most one slot.
-//! * The numbers are in order, so that finding one takes as many looks as their count has bits.
-//!   Taking one in or out moves those behind it, which is for who comes and goes.
-//!
-//! What this module deliberately doesn't know: what is kept in a slot.
+//! * `entries[..len]` is sorted by client id, so a lookup is a binary search. Insertion and removal
+//!   take linear time, but happen only when a client joins or leaves.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 
-/// Slots of clients, found by the client's number.
+/// A map from client ids to slot indices.
 pub(crate) struct Roster<'m> {
-    places: &'m mut [(ClientId, u32)],
+    entries: &'m mut [(ClientId, u32)],
     len: usize,
 }
 
 impl<'m> Roster<'m> {
-    /// A roster of at most so many clients, with none yet.
+    /// Carves an empty map with room for `clients` clients.
     pub(crate) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Roster<'m>, ArenaFull> {
-        Ok(Roster { places: arena.slice(clients, |_| (ClientId(0), 0))?, len: 0 })
+        Ok(Roster { entries: arena.slice(clients, |_| (ClientId(0), 0))?, len: 0 })
     }
 
     fn search(&self, client: ClientId) -> Result<usize, usize> {
-        self.places[..self.len].binary_search_by_key(&client, |(client, _)| *client)
+        self.entries[..self.len].binary_search_by_key(&client, |(client, _)| *client)
     }
 
-    /// The slot of a client.
+    /// Returns the slot of a client.
     pub(crate) fn find(&self, client: ClientId) -> Option<u32> {
-        self.search(client).ok().map(|at| self.places[at].1)
+        self.search(client).ok().map(|at| self.entries[at].1)
     }
 
-    /// Whether there are as many clients as there may be.
+    /// Returns true if the map is full.
     pub(crate) fn is_full(&self) -> bool {
-        self.len == self.places.len()
+        self.len == self.entries.len()
     }
 
-    /// Gives a client that has none a slot.
+    /// Assigns a slot to a client that has none.
     ///
     /// # Panics
     ///
-    /// If it has one, or there are as many clients as there may be.
+    /// If the client already has a slot, or the map is full.
     pub(crate) fn insert(&mut self, client: ClientId, slot: u32) {
         let at = self.search(client).expect_err("a client has one slot");
-        assert!(!self.is_full(), "there is room for each slot's client");
-        self.places.copy_within(at..self.len, at + 1);
-        self.places[at] = (client, slot);
+        assert!(!self.is_full(), "the map has room for every slot");
+        self.entries.copy_within(at..self.len, at + 1);
+        self.entries[at] = (client, slot);
         self.len += 1;
     }
 
-    /// The client has no slot any more.
+    /// Removes the client, if it is present.
     pub(crate) fn remove(&mut self, client: ClientId) {
         if let Ok(at) = self.search(client) {
-            self.places.copy_within(at + 1..self.len, at);
+            self.entries.copy_within(at + 1..self.len, at);
             self.len -= 1;
         }
     }
 
-    /// No client has a slot any more.
+    /// Removes all clients.
     pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
@@ -77,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(steps in proptest::collection::vec((0u8..3, 0u64..12), 0..200)) {
+        fn matches_btree_map(steps in proptest::collection::vec((0u8..3, 0u64..12), 0..200)) {
             let mut arena = Arena::new(region(1 << 8)).unwrap();
             let mut roster = Roster::carve(&mut arena, 12).unwrap();
             let mut model = BTreeMap::new();

@@ -2,10 +2,10 @@
 
 use core::fmt;
 
-/// Bytes of a block, the unit of every transfer and of every address on the device.
+/// Size of a block in bytes: the unit of all I/O and of all addresses on the device.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// One block of memory, aligned so that direct I/O and virtio can transfer into it as it is.
+/// One block of memory, aligned for direct I/O and virtio.
 #[derive(Clone)]
 #[repr(C, align(4096))]
 pub struct Block(pub [u8; BLOCK_BYTES]);
@@ -26,7 +26,8 @@ impl fmt::Debug for Block {
 pub struct BlockNo(pub u64);
 
 impl BlockNo {
-    /// The block `count` blocks further on. Saturates: an address past the device is refused there.
+    /// Returns the address `count` blocks later. Saturates, so that the device rejects an
+    /// overflowing address as out of range.
     #[must_use]
     pub const fn plus(self, count: u64) -> BlockNo {
         BlockNo(self.0.saturating_add(count))
@@ -39,15 +40,14 @@ impl fmt::Display for BlockNo {
     }
 }
 
-/// The submitter's own name for a request, given back with its completion and otherwise not looked
-/// at.
+/// An opaque request id chosen by the submitter and returned with the completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag(pub u64);
 
-/// What a request does. It owns the memory it uses.
+/// A block operation. It owns its buffer.
 #[derive(Debug)]
 pub enum BlockOp<'m> {
-    /// Fill the block from the device. After an error its bytes are unspecified.
+    /// Read the block from the device. After an error the buffer's contents are unspecified.
     Read(BlockNo, &'m mut Block),
     /// Write the block. It is durable once a [`Flush`](BlockOp::Flush) submitted after this
     /// request's completion has completed; until then it may be lost, and may be torn at any
@@ -57,49 +57,49 @@ pub enum BlockOp<'m> {
     Flush,
 }
 
-/// A request: what to do, and the name its completion will carry.
+/// A block operation and the tag that its completion will carry.
 #[derive(Debug)]
 pub struct BlockRequest<'m> {
     /// Returned in [`Completion::tag`].
     pub tag: Tag,
-    /// What to do.
+    /// The operation.
     pub op: BlockOp<'m>,
 }
 
-/// How a request ended.
+/// The result of a request.
 pub type BlockResult = Result<(), IoError>;
 
-/// A finished request. Carries the request's operation, so that its memory comes back.
+/// A completed request. It includes the operation, which returns the buffer to the submitter.
 #[derive(Debug)]
 pub struct Completion<'m> {
     /// The tag of the request.
     pub tag: Tag,
     /// The operation of the request, with its buffer.
     pub op: BlockOp<'m>,
-    /// Whether it succeeded.
+    /// The result of the request.
     pub result: BlockResult,
 }
 
-/// Why a transfer failed.
+/// The reason why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IoError {
     /// The address lies at or past the end of the device.
     OutOfRange,
     /// The device reported an error, or is gone.
     Device,
-    /// The device can't do this at all: a write to a read-only device.
+    /// The device does not support the operation, such as a write to a read-only device.
     Unsupported,
 }
 
 /// A block device with several requests in flight.
 pub trait BlockDevice<'m> {
-    /// Size of the device in whole blocks.
+    /// Returns the size of the device in whole blocks.
     fn blocks(&self) -> u64;
 
-    /// Takes the request, or hands it back when the device's queue is full. A request that was
-    /// taken completes through [`poll`](Self::poll).
+    /// Submits the request, or returns it if the device's queue is full. An accepted request
+    /// completes through [`poll`](Self::poll).
     fn submit(&mut self, request: BlockRequest<'m>) -> Result<(), BlockRequest<'m>>;
 
-    /// The next completion, if there is one.
+    /// Returns the next completion, if there is one.
     fn poll(&mut self) -> Option<Completion<'m>>;
 }

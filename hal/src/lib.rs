@@ -1,21 +1,21 @@
-//! What a platform gives an Outrider node, and nothing else: blocks, byte streams, time, entropy,
-//! a console.
+//! The platform interface of an Outrider node: block I/O, byte streams, time, entropy and a
+//! console.
 //!
-//! The traits are small so that three very different platforms can offer them: Linux (files, block
-//! devices and sockets), a virtual machine without an operating system (virtio), and a simulator.
+//! The traits are small so that three very different platforms can implement them: Linux (files,
+//! block devices and sockets), a virtual machine without an operating system (virtio), and a
+//! simulator.
 //!
 //! # Invariants
 //!
-//! * Nothing here blocks. A device that can't take a request hands it back; a stream that has no
-//!   bytes says so.
-//! * A buffer has one owner. It travels *by value* with the request that uses it and comes back
-//!   with the completion, so a device may transfer straight into it, and neither side can look at
-//!   it half-way.
-//! * Every accepted request completes exactly once, in any order, successfully or not.
+//! * No call blocks. A device with a full queue returns the request, and a stream with no data
+//!   reports that it is not ready.
+//! * A buffer has one owner. It is passed *by value* with the request and returned with the
+//!   completion, so a device may transfer directly into it, and neither side can access it while
+//!   the other owns it.
+//! * Every accepted request completes exactly once, successfully or not, in any order.
 //!
-//! What this crate deliberately doesn't know: what a block holds, who listens at a port, and how
-//! requests depend on each other. There is no ordering between requests in flight except the one a
-//! [`Flush`](BlockOp::Flush) promises.
+//! Requests in flight are unordered, except for the guarantee of a [`Flush`](BlockOp::Flush). The
+//! caller must enforce any other dependency.
 #![no_std]
 
 mod block;

@@ -1,9 +1,9 @@
-//! Byte streams: connections made and accepted, read and written without ever blocking.
+//! Non-blocking byte streams: connect, accept, read and write.
 
 use core::fmt;
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Where a node can be reached: an IPv6 address (IPv4 ones are mapped) and a TCP port.
+/// A node's network address: an IPv6 or IPv4-mapped address and a TCP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// The address, `::ffff:a.b.c.d` for IPv4.
@@ -34,19 +34,19 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A platform's name for one of its connections. Never reused within a platform's life, so that a
-/// stale one finds nothing rather than somebody else's stream.
+/// Identifies a connection. An id is never reused during a platform's lifetime, so a stale id
+/// cannot refer to another connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// Why a connection can't be had, or ended.
+/// The reason why a connection could not be established, or ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetError {
     /// The peer reset or refused the connection, or it can't be reached.
     Closed,
     /// The platform's table of connections is full.
     TooMany,
-    /// The local address is not this platform's, or is in use.
+    /// The local address does not belong to this host, or is in use.
     Unavailable,
 }
 
@@ -72,11 +72,10 @@ impl embedded_io::Error for NetError {
     }
 }
 
-/// One connection, used without blocking: read only after
-/// [`read_ready`](embedded_io::ReadReady::read_ready) said yes (0 bytes then mean the peer has
-/// finished sending), write only after
-/// [`write_ready`](embedded_io::WriteReady::write_ready) said yes. Both transfer what they can,
-/// which may be less than asked for.
+/// A non-blocking connection. Read only after [`read_ready`](embedded_io::ReadReady::read_ready)
+/// has returned true; a read of 0 bytes then means end of stream. Write only after
+/// [`write_ready`](embedded_io::WriteReady::write_ready) has returned true. Reads and writes may be
+/// short.
 pub trait Stream:
     embedded_io::ErrorType<Error = NetError>
     + embedded_io::Read
@@ -97,25 +96,25 @@ impl<T> Stream for T where
 
 /// The platform's connections.
 pub trait Network {
-    /// What a connection is.
+    /// The platform's connection type.
     type Stream: Stream;
 
-    /// Starts to accept connections at this endpoint; replaces an earlier one.
+    /// Starts accepting connections at this endpoint, instead of any earlier one.
     fn listen(&mut self, at: Endpoint) -> Result<(), NetError>;
 
-    /// Stops accepting. Connections accepted before live on.
+    /// Stops accepting connections. Existing connections stay open.
     fn unlisten(&mut self);
 
-    /// A newly accepted connection, if there is one.
+    /// Returns a newly accepted connection, if there is one.
     fn accept(&mut self) -> Option<StreamId>;
 
     /// Starts to connect. The stream becomes ready to write once it is established, and reports
     /// [`NetError::Closed`] when that fails.
     fn connect(&mut self, to: Endpoint) -> Result<StreamId, NetError>;
 
-    /// The connection of this name, while it lives.
+    /// Returns the connection with this id, if it still exists.
     fn stream(&mut self, id: StreamId) -> Option<&mut Self::Stream>;
 
-    /// Ends the connection at once and forgets it. Unknown ids are ignored.
+    /// Closes the connection immediately and invalidates its id. Unknown ids are ignored.
     fn close(&mut self, id: StreamId);
 }

@@ -3,19 +3,19 @@
 use core::fmt;
 use core::time::Duration;
 
-/// A point in time: nanoseconds since an arbitrary start, never going backwards on one node and
-/// never compared between nodes.
+/// A point in time, in nanoseconds since an arbitrary origin. Monotonic on one node, and never
+/// compared between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// The instant `after` later, at most the end of time.
+    /// Returns this instant plus `after`, saturating at the maximum.
     #[must_use]
     pub fn plus(self, after: Duration) -> Instant {
         Instant(self.0.saturating_add(u64::try_from(after.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// How much later this is than `earlier`; zero when it is not.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -30,20 +30,20 @@ impl fmt::Display for Instant {
 
 /// The node's clock.
 pub trait Clock {
-    /// The present. Time during which the whole node stood still (a stopped guest, a suspended
-    /// host) must show as time that went by, as far as the platform can see it at all.
+    /// Returns the current time. Time during which the whole node was paused (a stopped virtual
+    /// machine, a suspended host) must count as elapsed, as far as the platform can detect it.
     fn now(&mut self) -> Instant;
 }
 
-/// Unpredictable bytes.
+/// A source of unpredictable bytes.
 pub trait Entropy {
-    /// Fills the buffer. A platform that can't must refuse to start a node rather than to return
-    /// guessable bytes here.
+    /// Fills the buffer. A platform without entropy must refuse to start a node rather than return
+    /// predictable bytes.
     fn fill(&mut self, bytes: &mut [u8]);
 }
 
-/// Where a node's log goes: already encoded frames, in order, best effort.
+/// The sink for a node's log: encoded frames, written in order on a best-effort basis.
 pub trait Console {
-    /// Writes the bytes, or drops them when they can't be taken.
+    /// Writes the bytes, or drops them if the console cannot accept them.
     fn write(&mut self, bytes: &[u8]);
 }

@@ -1,16 +1,17 @@
 //! CRC-32C with the SSE4.2 instruction.
 //!
-//! The instruction takes three cycles and a new one can start each cycle, so three streams are
-//! computed side by side and joined: the checksum is linear, so the state of a stream is advanced
-//! over the zeroes that stand for the following streams by a table lookup per byte, and added.
+//! The instruction has a latency of three cycles and a throughput of one per cycle, so three
+//! streams are computed in parallel and then combined. The checksum is linear: a stream's state is
+//! advanced over as many zero bytes as follow it, with one table lookup per state byte, and the
+//! results are XORed.
 
 use core::arch::x86_64::{__cpuid, _mm_crc32_u8, _mm_crc32_u64};
 use core::sync::atomic::{AtomicU8, Ordering};
 
-/// Bytes of each of the three streams: a third of a block's payload, in whole words.
+/// Length of each of the three streams in bytes: a third of a block's payload, in whole words.
 const STREAM: usize = 1360;
 
-/// For each byte of a state, what it contributes after [`STREAM`] zero bytes.
+/// The contribution of each state byte to the state after [`STREAM`] zero bytes.
 const ADVANCE: [[u32; 256]; 4] = {
     let mut advance = [[0u32; 256]; 4];
     let mut byte = 0;
@@ -37,7 +38,8 @@ const ADVANCE: [[u32; 256]; 4] = {
     advance
 };
 
-/// Whether the processor has the instruction. Asked once: `cpuid` is slow, and traps in a guest.
+/// Returns true if the processor has SSE4.2. The result is cached because `cpuid` is slow and traps
+/// in a virtual machine.
 pub(super) fn available() -> bool {
     const UNKNOWN: u8 = 0;
     const NO: u8 = 1;
@@ -54,7 +56,7 @@ pub(super) fn available() -> bool {
     }
 }
 
-/// Advances the raw state. Must only be called where [`available`] said yes.
+/// Advances the raw state. Call this only if [`available`] returned true.
 pub(super) fn update(crc: u32, bytes: &[u8]) -> u32 {
     debug_assert!(available());
     // SAFETY: the only caller has checked that the processor has SSE4.2.

@@ -1,4 +1,4 @@
-//! The checksum against the RFC's check values and against the crate `crc32c`.
+//! Tests against the RFC's check values and the `crc32c` crate.
 
 use proptest::prelude::*;
 

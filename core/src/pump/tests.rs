@@ -1,4 +1,4 @@
-//! The pump over devices that are made up.
+//! Tests of the pump with a fake device, network and node.
 
 extern crate std;
 
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::string::String;
 use std::{format, vec, vec::Vec};
 
-/// Takes `room` requests, completes them when told to.
+/// A device that queues up to `room` requests and completes them on demand.
 struct FakeDevice {
     room: usize,
     held: VecDeque<BlockRequest<'static>>,
@@ -46,7 +46,7 @@ impl BlockDevice<'static> for FakeDevice {
     }
 }
 
-/// What a peer does, and what has reached it.
+/// A fake connection: the peer's behaviour, and the bytes that it has received.
 #[derive(Default)]
 struct FakeStream {
     incoming: VecDeque<u8>,
@@ -166,10 +166,10 @@ impl Clock for FakeClock {
     }
 }
 
-/// Notes down what it hears, echoes what it receives, and does as it is told.
+/// A node that logs its events, echoes received bytes, and emits scripted actions.
 #[derive(Default)]
 struct FakeNode {
-    heard: Vec<String>,
+    events: Vec<String>,
     actions: VecDeque<Action<'static>>,
     echo: BTreeMap<u64, Vec<u8>>,
     space: Vec<u8>,
@@ -182,13 +182,13 @@ struct FakeNode {
 impl Node<'static> for FakeNode {
     fn handle(&mut self, _: Instant, event: Event<'static>) {
         match event {
-            Event::Completed(completion) => self.heard.push(format!("done {}", completion.tag.0)),
-            Event::Accepted(stream) => self.heard.push(format!("accepted {}", stream.0)),
+            Event::Completed(completion) => self.events.push(format!("done {}", completion.tag.0)),
+            Event::Accepted(stream) => self.events.push(format!("accepted {}", stream.0)),
             Event::Connected { attempt, stream } => {
-                self.heard.push(format!("connected {attempt} {}", stream.0));
+                self.events.push(format!("connected {attempt} {}", stream.0));
             }
-            Event::ConnectFailed { attempt } => self.heard.push(format!("failed {attempt}")),
-            Event::ListenFailed => self.heard.push("listen failed".into()),
+            Event::ConnectFailed { attempt } => self.events.push(format!("failed {attempt}")),
+            Event::ListenFailed => self.events.push("listen failed".into()),
             Event::Received { stream, len } => {
                 let bytes = self.space[..len].to_vec();
                 self.echo.entry(stream.0).or_default().extend(bytes);
@@ -196,7 +196,7 @@ impl Node<'static> for FakeNode {
             Event::Sent { stream, len } => {
                 self.echo.entry(stream.0).or_default().drain(..len);
             }
-            Event::Closed(stream) => self.heard.push(format!("closed {}", stream.0)),
+            Event::Closed(stream) => self.events.push(format!("closed {}", stream.0)),
         }
     }
 
@@ -259,7 +259,7 @@ fn somewhere() -> Endpoint {
     "[::1]:7".parse::<core::net::SocketAddr>().unwrap().into()
 }
 
-/// Takes turns until the pump waits; fails when it does not within `most`.
+/// Runs turns until the pump waits. Panics if that takes more than `most` turns.
 fn settle(pump: &mut FakePump, most: usize) -> Wake {
     for _ in 0..most {
         let wake = pump.turn();
@@ -267,11 +267,11 @@ fn settle(pump: &mut FakePump, most: usize) -> Wake {
             return wake;
         }
     }
-    panic!("the pump never came to rest");
+    panic!("the pump never became idle");
 }
 
 #[test]
-fn limits_that_let_nothing_happen_are_refused() {
+fn zero_limit_is_rejected() {
     let mut arena = Arena::measuring();
     let device = FakeDevice { room: 0, held: VecDeque::new(), finished: 0, submitted: Vec::new() };
     let network = FakeNetwork::default();
@@ -282,13 +282,13 @@ fn limits_that_let_nothing_happen_are_refused() {
 }
 
 #[test]
-fn a_full_queue_keeps_the_order_and_what_comes_behind() {
+fn full_device_queue_defers_later_actions_in_order() {
     let mut actions: VecDeque<_> = (1..=5).map(write).collect();
     actions.push_back(Action::Listen(somewhere()));
     let mut pump = pump(FakeNode { actions, ..FakeNode::default() }, limits(8));
     assert_eq!(settle(&mut pump, 4), Wake::Event);
     assert_eq!(pump.device.submitted, [1, 2]);
-    assert_eq!(pump.network.listening, None, "it stands behind the requests");
+    assert_eq!(pump.network.listening, None, "`Listen` is queued behind the block requests");
     pump.device.finished = 1;
     assert_eq!(settle(&mut pump, 4), Wake::Event);
     assert_eq!(pump.device.submitted, [1, 2, 3]);
@@ -298,7 +298,7 @@ fn a_full_queue_keeps_the_order_and_what_comes_behind() {
     }
     assert_eq!(pump.device.submitted, [1, 2, 3, 4, 5]);
     assert_eq!(pump.network.listening, Some(somewhere()));
-    assert_eq!(pump.node.heard, ["done 1", "done 2", "done 3", "done 4", "done 5"]);
+    assert_eq!(pump.node.events, ["done 1", "done 2", "done 3", "done 4", "done 5"]);
 }
 
 #[test]
@@ -307,32 +307,32 @@ fn an_attempt_succeeds_fails_or_never_starts() {
     let actions = [connect(1), connect(2)].into();
     let mut pump = pump(FakeNode { actions, ..FakeNode::default() }, limits(8));
     assert_eq!(settle(&mut pump, 4), Wake::Event);
-    assert!(pump.node.heard.is_empty());
+    assert!(pump.node.events.is_empty());
     pump.network.streams.get_mut(&1).unwrap().established = true;
     pump.network.streams.get_mut(&2).unwrap().reset = true;
     let _ = settle(&mut pump, 4);
-    assert_eq!(pump.node.heard, ["connected 1 1", "failed 2"]);
+    assert_eq!(pump.node.events, ["connected 1 1", "failed 2"]);
     assert!(!pump.network.streams.contains_key(&2));
     pump.network.refuse = true;
     pump.node.actions = [connect(3), Action::Listen(somewhere())].into();
     let _ = settle(&mut pump, 4);
-    assert_eq!(pump.node.heard[2..], ["failed 3", "listen failed"]);
+    assert_eq!(pump.node.events[2..], ["failed 3", "listen failed"]);
 }
 
 #[test]
-fn what_cannot_be_followed_is_not_accepted() {
+fn full_connection_table_stops_accepts_and_connects() {
     let mut pump = pump(FakeNode::default(), limits(8));
     pump.network.arriving = (0..5).map(|_| peer()).collect();
     let _ = settle(&mut pump, 4);
-    assert_eq!(pump.node.heard, ["accepted 1", "accepted 2", "accepted 3"]);
+    assert_eq!(pump.node.events, ["accepted 1", "accepted 2", "accepted 3"]);
     pump.node.actions = [Action::Connect { attempt: 9, to: somewhere() }].into();
     let _ = settle(&mut pump, 4);
-    assert_eq!(pump.node.heard[3..], ["failed 9"]);
+    assert_eq!(pump.node.events[3..], ["failed 9"]);
     pump.node.actions = [Action::Close(StreamId(2)), Action::Close(StreamId(77))].into();
     let _ = settle(&mut pump, 4);
     assert!(!pump.network.streams.contains_key(&2));
     let _ = settle(&mut pump, 4);
-    assert_eq!(pump.node.heard[4..], ["accepted 4"]);
+    assert_eq!(pump.node.events[4..], ["accepted 4"]);
     assert_eq!(pump.network.arriving.len(), 1);
 }
 
@@ -341,7 +341,7 @@ fn an_ended_connection_is_reported_once_and_closed() {
     let mut pump = pump(FakeNode { space_len: 10, ..FakeNode::default() }, limits(8));
     pump.network.arriving = (0..3).map(|_| peer()).collect();
     let _ = settle(&mut pump, 4);
-    // One finishes after its last bytes, one is reset, one vanishes from the network.
+    // One peer closes after its last bytes, one resets, and one disappears from the network.
     let first = pump.network.streams.get_mut(&1).unwrap();
     first.incoming.extend(b"bye");
     first.finished = true;
@@ -350,12 +350,12 @@ fn an_ended_connection_is_reported_once_and_closed() {
     let _ = settle(&mut pump, 4);
     let _ = settle(&mut pump, 4);
     assert_eq!(pump.node.echo[&1], b"bye");
-    assert_eq!(pump.node.heard[3..], ["closed 1", "closed 2", "closed 3"]);
+    assert_eq!(pump.node.events[3..], ["closed 1", "closed 2", "closed 3"]);
     assert!(pump.network.streams.is_empty());
 }
 
 #[test]
-fn a_node_without_space_leaves_the_bytes_with_the_peer() {
+fn full_receive_buffer_applies_backpressure() {
     let mut pump = pump(FakeNode::default(), limits(8));
     pump.network.arriving = [peer()].into();
     let _ = settle(&mut pump, 4);
@@ -383,7 +383,7 @@ fn a_turn_ends_at_its_bounds_and_asks_for_another() {
 }
 
 #[test]
-fn the_nodes_deadline_is_what_is_waited_for() {
+fn pump_waits_for_node_timeout() {
     let timeout = Some(Instant(50));
     let mut pump = pump(FakeNode { timeout, ..FakeNode::default() }, limits(2));
     assert_eq!(pump.turn(), Wake::At(Instant(50)));
@@ -392,7 +392,7 @@ fn the_nodes_deadline_is_what_is_waited_for() {
 }
 
 proptest! {
-    /// Whatever the sizes, every byte comes back once and in order, on each connection.
+    /// For any buffer sizes, each connection echoes every byte exactly once and in order.
     #[test]
     fn bytes_arrive_once_and_in_order(
         messages in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 1..4),
