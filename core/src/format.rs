@@ -1,19 +1,17 @@
-//! Every byte that crosses a boundary: the disk, and the wire.
+//! The disk format and the wire format.
 //!
 //! Structures are declared with `record!`, which makes them padding-free, little-endian and of
-//! alignment 1, asserts their size at compile time, and lists their fields, so that a test can hold
-//! the pages on formats in `docs/internals` against them.
+//! alignment 1, asserts their size at compile time, and lists their fields so that a test can
+//! compare them with the format pages in `docs/internals`.
 //!
 //! # Invariants
 //!
-//! * Every byte of a structure has a name. Bytes named `reserved` are written zero, and are checked
-//!   to be zero when read.
-//! * A block is opened by one gate ([`block::open`]) and sealed by its mirror ([`block::seal`]).
-//!   What they can't check (counts, order, ranges) is checked by the structure's own `parse`.
-//! * A field whose every value has a meaning is read as it is; any other is parsed into a type that
-//!   can't hold a meaningless one.
-//!
-//! What this module deliberately doesn't know: where a block comes from, and what changes it.
+//! * Every byte of a structure belongs to a named field. Fields named `reserved` are written as
+//!   zero and checked to be zero when read.
+//! * Every metadata block is verified by [`block::open`] and sealed by [`block::seal`]. The
+//!   structure's own `parse` checks the rest (counts, order, ranges).
+//! * A field for which every value is valid is read as is. Any other field is parsed into a type
+//!   that cannot hold an invalid value.
 
 pub mod block;
 pub mod btree;
@@ -36,32 +34,32 @@ pub mod wire;
 pub use id::{ClientId, CommitNo, Ino, RunId, Seq, Term};
 pub use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
 
-/// A field of a [`Record`]: where it stands, for documents and dumps.
+/// The name and position of a field of a [`Record`], for documents and dumps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Field {
-    /// Name of the field.
+    /// Field name.
     pub name: &'static str,
-    /// Bytes from the start of the structure.
+    /// Byte offset from the start of the structure.
     pub offset: usize,
     /// Size in bytes.
     pub bytes: usize,
 }
 
-/// A structure on the disk or on the wire.
+/// An on-disk or wire structure.
 pub trait Record: zerocopy::FromBytes + zerocopy::IntoBytes + zerocopy::Immutable {
-    /// Its name in `docs/internals`, in the pages on formats.
+    /// The structure's name in the format pages of `docs/internals`.
     const NAME: &'static str;
-    /// Its fields, in order, without gaps.
+    /// The fields, in order and without gaps.
     const FIELDS: &'static [Field];
 }
 
-/// Declares structures of the disk or the wire.
+/// Declares on-disk or wire structures.
 ///
 /// ```text
 /// record! {
-///     /// What it is.
+///     /// Description of the structure.
 ///     pub struct Name [size in bytes] {
-///         /// What it means, and its unit.
+///         /// Meaning and unit of the field.
 ///         field: Type,
 ///     }
 /// }

@@ -1,4 +1,4 @@
-//! Btree nodes: a slotted page behind the block header, and the references that lead to them.
+//! Btree nodes (a slotted page after the block header) and references to them.
 //!
 //! ```text
 //! 0                48            48 + 2 * count           heap                           4096
@@ -11,20 +11,16 @@
 //!
 //! # Invariants
 //!
-//! * Keys are compared as bytes, shorter first when one is the other's beginning, and are strictly
-//!   ascending in a node.
-//! * Items lie between `heap` and the end of the block and don't overlap; their sizes and `holes`
-//!   add up to the size of that area. Bytes no item covers mean nothing.
+//! * Keys are compared bytewise, a prefix before its extensions, and strictly ascend within a node.
+//! * Items lie between `heap` and the end of the block and do not overlap. Their sizes plus `holes`
+//!   equal the size of that area. Bytes outside any item are unspecified.
 //! * A leaf (level 0) has keys of 1 to [`KEY_BYTES_MAX`] bytes and values of at most
-//!   [`VALUE_BYTES_MAX`], so that at least four items fit.
-//! * An inner node has 1 to [`INNER_ITEMS_MAX`] items, each value a [`BlockRef`] to a child one
-//!   level down. The key of an item is the lowest the child may hold; that of the first item is
-//!   empty, it takes what is below the second. Every inner node has room for its items with keys of
-//!   full length, so a separator can always be replaced by a longer one.
+//!   [`VALUE_BYTES_MAX`], so at least four items fit.
+//! * An inner node has 1 to [`INNER_ITEMS_MAX`] items, each with a [`BlockRef`] to a child one
+//!   level down as its value. An item's key is the lowest key that its child may hold. The first
+//!   item has an empty key and covers everything below the second. An inner node has room for all
+//!   its items with maximum-length keys, so a separator can always be replaced by a longer one.
 //! * An empty tree has height 0 and no node.
-//!
-//! What this module deliberately doesn't know: how nodes are found and changed, and what any tree
-//! holds.
 
 use super::block::BlockHeader;
 use super::{BLOCK_BYTES, Block, BlockNo};
@@ -34,15 +30,15 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U64};
 
 record! {
-    /// Leads to a block: where it is, and which version of it.
+    /// A reference to a specific version of a block.
     pub struct BlockRef [16] {
-        /// Address, in blocks. 0 in a reference to nothing.
+        /// Address, in blocks. 0 in a null reference.
         blkno: U64,
-        /// Sequence in the block's header: for a node, the number of the commit that wrote it.
+        /// `seq` of the block's header: for a node, the number of the commit that wrote it.
         seq: U64,
     }
 
-    /// Leads to a tree.
+    /// A reference to a tree.
     pub struct TreeRoot [24] {
         /// The root node; all zero when the tree is empty.
         node: BlockRef,
@@ -54,23 +50,23 @@ record! {
 
     /// First bytes of a node.
     pub struct NodeHeader [48] {
-        /// As in all metadata blocks. `seq` is the number of the commit that wrote the node.
+        /// The common block header. `seq` is the number of the commit that wrote the node.
         block: BlockHeader,
-        /// Which kind of tree the node is part of.
+        /// The kind of tree that the node belongs to.
         kind: u8,
         /// Distance from the leaves; 0 is a leaf.
         level: u8,
-        /// Items in the node, and slots behind this header.
+        /// Number of items, and of slots after this header.
         count: U16,
-        /// Offset of the lowest item in the block; the size of a block when there is none.
+        /// Offset of the lowest item in the block; the block size if the node is empty.
         heap: U16,
-        /// Bytes from `heap` on that no item covers.
+        /// Unused bytes between `heap` and the end of the block.
         holes: U16,
         /// Zero.
         reserved: [u8; 8],
     }
 
-    /// First bytes of an item, its key and value behind it.
+    /// The header of an item, followed by its key and value.
     pub struct NodeItemHeader [4] {
         /// Length of the key.
         key_bytes: u8,
@@ -82,10 +78,10 @@ record! {
 }
 
 impl BlockRef {
-    /// To nothing.
+    /// The null reference.
     pub const NONE: BlockRef = BlockRef { blkno: U64::ZERO, seq: U64::ZERO };
 
-    /// To version `seq` of the block at `blkno`.
+    /// A reference to version `seq` of the block at `blkno`.
     #[must_use]
     pub const fn new(blkno: BlockNo, seq: u64) -> BlockRef {
         BlockRef { blkno: U64::new(blkno.0), seq: U64::new(seq) }
@@ -105,39 +101,39 @@ impl BlockRef {
 }
 
 impl TreeRoot {
-    /// Of a tree that holds nothing.
+    /// The root of an empty tree.
     pub const EMPTY: TreeRoot = TreeRoot { node: BlockRef::NONE, height: 0, reserved: [0; 7] };
 }
 
-/// Most levels a tree may have. Inner nodes are at least half full as a rule, so that six levels
-/// lead to tens of millions of leaves.
+/// Maximum tree height. Inner nodes are normally at least half full, so six levels address tens of
+/// millions of leaves.
 pub const HEIGHT_MAX: usize = 6;
-/// Longest key.
+/// Maximum key length.
 pub const KEY_BYTES_MAX: usize = 48;
-/// Longest value.
+/// Maximum value length.
 pub const VALUE_BYTES_MAX: usize = 896;
-/// Where the slots begin.
+/// Offset of the slot array.
 pub const SLOTS_AT: usize = size_of::<NodeHeader>();
-/// Bytes of a node that slots and items share.
+/// Bytes of a node available for slots and items.
 pub const NODE_BYTES: usize = BLOCK_BYTES - SLOTS_AT;
-/// Most items of an inner node.
+/// Maximum number of items in an inner node.
 pub const INNER_ITEMS_MAX: usize = NODE_BYTES / item_cost(KEY_BYTES_MAX, size_of::<BlockRef>());
 
 const _: () = assert!(4 * item_cost(KEY_BYTES_MAX, VALUE_BYTES_MAX) <= NODE_BYTES);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
 
-/// Bytes of a node that an item takes, its slot counted.
+/// Bytes that an item occupies in a node, including its slot.
 #[must_use]
 pub const fn item_cost(key_bytes: usize, value_bytes: usize) -> usize {
     size_of::<U16>() + size_of::<NodeItemHeader>() + key_bytes + value_bytes
 }
 
-/// A node's bytes, checked by [`parse`] when they were read, or made by us.
+/// A view of a node that either passed [`parse`] when it was read or was built in memory.
 #[derive(Clone, Copy)]
 pub struct Node<'b>(&'b Block);
 
 impl<'b> Node<'b> {
-    /// The node in a block that has passed [`parse`].
+    /// Wraps a block that has passed [`parse`].
     #[must_use]
     pub fn new(block: &'b Block) -> Node<'b> {
         Node(block)
@@ -147,7 +143,7 @@ impl<'b> Node<'b> {
         NodeHeader::ref_from_prefix(&self.0.0).expect("a block is larger than a header").0
     }
 
-    /// Which kind of tree it is part of.
+    /// The kind of tree that the node belongs to.
     #[must_use]
     pub fn kind(&self) -> u8 {
         self.header().kind
@@ -159,7 +155,7 @@ impl<'b> Node<'b> {
         self.header().level
     }
 
-    /// Items in it.
+    /// Number of items.
     #[must_use]
     pub fn count(&self) -> usize {
         usize::from(self.header().count.get())
@@ -171,13 +167,13 @@ impl<'b> Node<'b> {
         usize::from(self.header().heap.get())
     }
 
-    /// Bytes from `heap` on that no item covers.
+    /// Unused bytes between `heap` and the end of the block.
     #[must_use]
     pub fn holes(&self) -> usize {
         usize::from(self.header().holes.get())
     }
 
-    /// Bytes its items take, slots counted: what [`item_cost`] says of each, added up.
+    /// Bytes used by items and slots: the sum of [`item_cost`] over all items.
     #[must_use]
     pub fn bytes_used(&self) -> usize {
         self.count() * size_of::<U16>() + BLOCK_BYTES - self.heap() - self.holes()
@@ -210,7 +206,7 @@ impl<'b> Node<'b> {
         &rest[..usize::from(header.key_bytes)]
     }
 
-    /// What item `index` takes of the node.
+    /// The [`item_cost`] of item `index`.
     #[must_use]
     pub fn cost(&self, index: usize) -> usize {
         let (header, _) = self.item_header(index);
@@ -223,7 +219,8 @@ impl<'b> Node<'b> {
         *BlockRef::ref_from_bytes(self.item(index).1).expect("an inner node was parsed")
     }
 
-    /// Index of the item with this key, or of the first above it.
+    /// Binary search: `Ok` with the index of the item with this key, or `Err` with the index of the
+    /// first greater item.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.count());
         while low < high {
@@ -238,8 +235,8 @@ impl<'b> Node<'b> {
     }
 }
 
-/// Checks everything about a node that can be told from its own bytes. Afterwards every function of
-/// [`Node`] is safe to call with an index below its count.
+/// Checks every invariant that can be checked from the node's own bytes. Afterwards no method of
+/// [`Node`] panics for an index below the item count.
 pub fn parse(block: &Block) -> Result<(), Corruption> {
     let node = Node::new(block);
     let header = node.header();
@@ -275,7 +272,7 @@ pub fn parse(block: &Block) -> Result<(), Corruption> {
     Ok(())
 }
 
-/// Checks the item at `offset` and returns its size without slot.
+/// Checks the item at `offset` and returns its size, excluding the slot.
 fn parse_item(
     block: &Block,
     offset: usize,
@@ -302,11 +299,11 @@ fn parse_item(
     Ok(end - offset)
 }
 
-/// Which bytes of a block belong to an item: one bit each.
+/// A bitmap of the bytes of a block that belong to an item.
 struct Cover([u64; BLOCK_BYTES / 64]);
 
 impl Cover {
-    /// Adds a range of bytes. False when one of them was there.
+    /// Marks a byte range. Returns false if any of its bytes was already marked.
     fn add(&mut self, start: usize, end: usize) -> bool {
         let mut at = start;
         while at < end {

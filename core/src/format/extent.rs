@@ -1,7 +1,4 @@
-//! A run of blocks: where it begins, and how many there are. The one type for it, in memory as on
-//! the device.
-//!
-//! What this module deliberately doesn't know: what is in the blocks, and whose they are.
+//! A contiguous range of blocks. The same type is used in memory and on the device.
 
 use super::BlockNo;
 use super::layout::{FIRST_BLKNO, spare_blkno};
@@ -9,17 +6,17 @@ use crate::record;
 use zerocopy::little_endian::U64;
 
 record! {
-    /// Blocks that follow each other; in loans also numbers.
+    /// A contiguous range of blocks or, in a loan, of inode numbers or run IDs.
     pub struct Extent [16] {
-        /// The first.
+        /// First block.
         blkno: U64,
-        /// How many.
+        /// Number of blocks.
         blocks: U64,
     }
 }
 
 impl Extent {
-    /// No blocks.
+    /// The empty extent.
     pub const NONE: Extent = Extent { blkno: U64::new(0), blocks: U64::new(0) };
 
     /// The extent of `blocks` blocks from `blkno`.
@@ -28,7 +25,7 @@ impl Extent {
         Extent { blkno: blkno.0.into(), blocks: blocks.into() }
     }
 
-    /// The blocks from `start` to the one before `end`, which is not below it.
+    /// The extent `start..end`. Requires `start <= end`.
     #[must_use]
     pub fn between(start: BlockNo, end: BlockNo) -> Extent {
         Extent::new(start, end.0 - start.0)
@@ -40,13 +37,13 @@ impl Extent {
         BlockNo(self.blkno.get())
     }
 
-    /// How many blocks.
+    /// Number of blocks.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.blocks.get()
     }
 
-    /// Whether it has no blocks.
+    /// Whether the extent has no blocks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -58,7 +55,7 @@ impl Extent {
         self.start().plus(self.len())
     }
 
-    /// The block after the last, if there can be one: not so in bytes that were never checked.
+    /// The block after the last, or `None` on overflow, which unverified input can cause.
     #[must_use]
     pub fn checked_end(&self) -> Option<BlockNo> {
         self.blkno.get().checked_add(self.len()).map(BlockNo)
@@ -70,19 +67,20 @@ impl Extent {
         BlockNo(self.end().0 - 1)
     }
 
-    /// Whether the block is one of these.
+    /// Whether the extent contains the block.
     #[must_use]
     pub fn contains(&self, blkno: BlockNo) -> bool {
         self.start() <= blkno && blkno < self.end()
     }
 
-    /// Whether all blocks of the other are among these.
+    /// Whether the extent contains all blocks of `other`.
     #[must_use]
     pub fn covers(&self, other: &Extent) -> bool {
         self.start() <= other.start() && other.end() <= self.end()
     }
 
-    /// Whether it lies wholly in the part of a volume of `blocks` blocks that is allocated from.
+    /// Whether the extent is non-empty and lies within the allocatable area of a volume of `blocks`
+    /// blocks.
     #[must_use]
     pub fn is_inside(&self, blocks: u64) -> bool {
         !self.is_empty()
@@ -91,20 +89,20 @@ impl Extent {
             && self.end() <= spare_blkno(blocks)
     }
 
-    /// The first `blocks` blocks, or as many as there are, and the rest.
+    /// Splits the extent into at most `blocks` leading blocks and the rest.
     #[must_use]
     pub fn split(&self, blocks: u64) -> (Extent, Extent) {
         let first = Extent::new(self.start(), self.len().min(blocks));
         (first, Extent::between(first.end(), self.end()))
     }
 
-    /// What is left before and behind a part that it covers.
+    /// Returns the remainders before and after `part`, which the extent must cover.
     #[must_use]
     pub fn without(&self, part: &Extent) -> (Extent, Extent) {
         (Extent::between(self.start(), part.start()), Extent::between(part.end(), self.end()))
     }
 
-    /// Both as one, if the next begins where this ends.
+    /// Concatenates the two extents if `next` starts where this one ends.
     #[must_use]
     pub fn joined(&self, next: &Extent) -> Option<Extent> {
         (self.end() == next.start()).then(|| Extent::new(self.start(), self.len() + next.len()))
@@ -121,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_and_wholes() {
+    fn split_join_and_containment() {
         let whole = extent(10, 5);
         assert_eq!((whole.end(), whole.last()), (BlockNo(15), BlockNo(14)));
         let contained =

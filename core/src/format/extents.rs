@@ -1,28 +1,26 @@
-//! A set of blocks, or of numbers, as extents: those that touch are one.
+//! A set of blocks or numbers, stored as a sorted array of coalesced extents.
 //!
 //! # Invariants
 //!
-//! * Extents ascend and are disjoint. Two that touch are one, unless that would be longer than the
-//!   set's longest.
-//! * What can't be done changes nothing.
-//!
-//! What this module deliberately doesn't know: what the blocks and numbers are for.
+//! * `slots[..len]` ascend and are disjoint. Adjacent extents are coalesced unless the result would
+//!   be longer than `longest`.
+//! * A failed operation leaves the set unchanged.
 
 use super::extent::Extent;
 use crate::arena::{Arena, ArenaFull};
 
-/// Why a set was not changed.
+/// The reason why an operation on a set failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotChanged {
-    /// Some of what was to be added is in.
+    /// The extent to add overlaps the set.
     Overlaps,
-    /// Some of what was to be taken out is not in.
+    /// The extent to remove is not entirely in the set.
     Missing,
-    /// There would be too many extents.
+    /// The result would need more extents than the set has slots.
     Full,
 }
 
-/// The set, in an array or in [carved](CarvedExtents) memory.
+/// An extent set, backed by an array or by [arena memory](CarvedExtents).
 #[derive(Debug)]
 pub struct Extents<S> {
     slots: S,
@@ -32,11 +30,11 @@ pub struct Extents<S> {
     changes: u64,
 }
 
-/// A set in carved memory.
+/// An extent set backed by arena memory.
 pub type CarvedExtents<'m> = Extents<&'m mut [Extent]>;
 
 impl<'m> CarvedExtents<'m> {
-    /// Carves an empty set of up to so many extents, each of at most `longest` blocks.
+    /// Carves an empty set of up to `extents` extents, each of at most `longest` blocks.
     pub fn carve(
         arena: &mut Arena<'m>,
         extents: u32,
@@ -63,43 +61,43 @@ impl<S: AsRef<[Extent]> + AsMut<[Extent]>> Extents<S> {
         &self.slots.as_ref()[..self.len]
     }
 
-    /// How many extents there are.
+    /// Number of extents.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether nothing is in.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Extents that can be added, whatever they are.
+    /// Number of free slots: this many arbitrary extents can still be added.
     #[must_use]
     pub fn room(&self) -> usize {
         self.slots.as_ref().len() - self.len
     }
 
-    /// How many blocks are in.
+    /// Total number of blocks.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Grows whenever something is added or taken out: what was worked out from the extents holds
-    /// for as long as it stays the same.
+    /// A counter that increases with every modification. A value derived from the extents stays
+    /// valid while the counter is unchanged.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    fn note(&mut self, count: u64) {
+    fn record_change(&mut self, count: u64) {
         self.count = count;
         self.changes += 1;
     }
 
-    /// Adds an extent of which nothing is in.
+    /// Adds an extent that does not overlap the set.
     pub fn add(&mut self, new: Extent) -> Result<(), NotChanged> {
         if new.is_empty() {
             return Ok(());
@@ -123,7 +121,7 @@ impl<S: AsRef<[Extent]> + AsMut<[Extent]>> Extents<S> {
             (None, Some(all)) => self.slots.as_mut()[at] = all,
             (None, None) => self.insert(at, new)?,
         }
-        self.note(self.count + new.len());
+        self.record_change(self.count + new.len());
         Ok(())
     }
 
@@ -131,7 +129,7 @@ impl<S: AsRef<[Extent]> + AsMut<[Extent]>> Extents<S> {
         a.joined(b).filter(|all| all.len() <= self.longest)
     }
 
-    /// Takes out what is in one extent, or part of it.
+    /// Removes a range that lies within a single extent.
     pub fn remove(&mut self, part: Extent) -> Result<(), NotChanged> {
         let end = part.checked_end().filter(|_| !part.is_empty()).ok_or(NotChanged::Missing)?;
         let at = self.extents().partition_point(|held| held.end() < end);
@@ -146,29 +144,29 @@ impl<S: AsRef<[Extent]> + AsMut<[Extent]>> Extents<S> {
                 self.slots.as_mut()[at] = left;
             }
         }
-        self.note(self.count - part.len());
+        self.record_change(self.count - part.len());
         Ok(())
     }
 
-    /// Takes the last extent out.
+    /// Removes and returns the last extent.
     pub fn pop(&mut self) -> Option<Extent> {
         let last = *self.extents().last()?;
         self.len -= 1;
-        self.note(self.count - last.len());
+        self.record_change(self.count - last.len());
         Some(last)
     }
 
-    /// Takes everything out.
+    /// Removes all extents.
     pub fn clear(&mut self) {
         self.len = 0;
-        self.note(0);
+        self.record_change(0);
     }
 
-    /// Becomes the same as another, which has no more extents than there is room for.
+    /// Replaces the contents with those of `other`, which must fit.
     pub fn copy_from(&mut self, other: &Extents<S>) {
         self.slots.as_mut()[..other.len].copy_from_slice(other.extents());
         self.len = other.len;
-        self.note(other.count);
+        self.record_change(other.count);
     }
 
     fn insert(&mut self, at: usize, extent: Extent) -> Result<(), NotChanged> {
@@ -228,7 +226,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_a_set(steps in steps()) {
+        fn extent_set_matches_model(steps in steps()) {
             let mut set = Extents::<[Extent; SLOTS]>::default();
             let mut model: BTreeSet<u64> = BTreeSet::new();
             for step in steps {
@@ -279,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_too_long_stays_in_two() {
+    fn coalescing_respects_maximum_length() {
         let mut arena = Arena::new(region(4096)).unwrap();
         let mut set = CarvedExtents::carve(&mut arena, 4, u32::MAX.into()).unwrap();
         set.add(extent(0, u32::MAX.into())).unwrap();

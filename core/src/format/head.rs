@@ -1,16 +1,16 @@
-//! The first blocks of the device, which no node writes. LVM, md, swap and partition tables put
-//! their labels there, and leave the super block as it is.
+//! Detection of foreign labels in the *head*: the first blocks of the device, which no node writes.
+//! LVM, md, swap and partition tables put their labels there and leave the super block intact.
 //!
 //! # Invariants
 //!
-//! * A device is another's if its head bears a [`label`] that is known here. So a node that is
-//!   started again doesn't take it back.
-//! * It is another's too if a block of its head that a node has seen blank is written, whatever
-//!   with. What stood there before, and is no label, means nothing: boot code, for instance.
-//! * Neither the [marker], nor its loss, nor a few bits that rot take it away.
+//! * The device counts as reused if its head has a known [`label`], so even a restarted node does
+//!   not use it again.
+//! * It also counts as reused if a head block that this node saw blank (`was_blank`) is no longer
+//!   blank. Earlier contents that are not a known label, such as boot code, are ignored.
+//! * Neither the [marker], nor its removal, nor a few flipped bits count as reuse.
 //!
-//! What this module deliberately doesn't know: any format beyond its magic number. The places are
-//! those of the formats' own documents, and of blkid.
+//! Foreign formats are recognized by magic number only. The offsets come from each format's
+//! documentation and from blkid.
 
 use super::{BLOCK_BYTES, Block, BlockNo, marker};
 use crate::mutant::{Mutant, is_active};
@@ -18,10 +18,11 @@ use crate::mutant::{Mutant, is_active};
 /// The blocks of the head.
 pub const HEAD_BLKNOS: [BlockNo; 2] = [BlockNo(0), BlockNo(1)];
 
-/// Bytes that aren't zero in a block that still counts as blank.
+/// Maximum number of unexpected nonzero bytes in a block that still counts as blank.
 const ROT_BYTES_MAX: usize = 4;
 
-/// What has which magic number at which byte of the device. Each is one that wipefs(8) erases.
+/// Description, device byte offset and magic number of each foreign format. wipefs(8) erases all of
+/// them.
 const LABELS: &[(&str, usize, &[u8])] = &[
     ("an ext2, ext3 or ext4 file system", 0x438, &[0x53, 0xef]),
     ("an XFS file system", 0, b"XFSB"),
@@ -46,35 +47,36 @@ const LABELS: &[(&str, usize, &[u8])] = &[
     ("a GPT partition table", 4096, b"EFI PART"),
 ];
 
-/// What this block of the head says that the device holds, if it bears another's label.
+/// Describes the foreign format whose label is in this head block, if there is one.
 #[must_use]
 pub fn label(blkno: BlockNo, block: &[u8]) -> Option<&'static str> {
-    let stands = |offset: usize, magic: &[u8]| {
+    let matches_at = |offset: usize, magic: &[u8]| {
         let rest =
             offset.checked_sub(blkno.0 as usize * BLOCK_BYTES).and_then(|at| block.get(at..));
         rest.is_some_and(|rest| rest.starts_with(magic))
     };
-    let known = LABELS.iter().find(|(_, offset, magic)| stands(*offset, magic));
+    let known = LABELS.iter().find(|(_, offset, magic)| matches_at(*offset, magic));
     let is_table = blkno == HEAD_BLKNOS[0] && marker::has_partitions(block);
     known.map(|(name, ..)| *name).or(is_table.then_some("an MBR partition table"))
 }
 
-/// What a node has seen of the head.
+/// The head blocks that a node has seen blank.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Head {
     was_blank: [bool; HEAD_BLKNOS.len()],
 }
 
 impl Head {
-    /// Whether this reading of one of the [`HEAD_BLKNOS`] shows that the device is another's.
+    /// Records a read of one of the [`HEAD_BLKNOS`] and returns whether it shows that the device
+    /// has been reused.
     pub fn shows_taken(&mut self, blkno: BlockNo, block: &Block) -> bool {
         let (sector, rest) = block.0.split_at(marker::SECTOR.len());
-        let strange =
+        let unexpected =
             sector.iter().zip(marker::SECTOR).filter(|(is, ours)| ![0, *ours].contains(is));
-        // Compared as a whole first: it is read all the time, and zero.
+        // Fast path: the block is read often and is almost always zero.
         let rest = if rest == &Block::ZERO.0[sector.len()..] { &[] } else { rest };
         let is_blank =
-            strange.count() + rest.iter().filter(|is| **is != 0).count() <= ROT_BYTES_MAX;
+            unexpected.count() + rest.iter().filter(|is| **is != 0).count() <= ROT_BYTES_MAX;
         let was_blank = &mut self.was_blank[blkno.0 as usize];
         *was_blank |= is_blank;
         let is_taken = *was_blank && !is_blank || label(blkno, &block.0).is_some();
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_takes_the_device_also_from_who_has_never_seen_it_blank() {
+    fn known_label_is_detected_on_first_read() {
         for (name, offset, magic) in LABELS {
             let (blkno, mut block) = (HEAD_BLKNOS[offset / BLOCK_BYTES], Block::ZERO);
             block.0[offset % BLOCK_BYTES..][..magic.len()].copy_from_slice(magic);
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_takes_it_only_if_it_is_new() {
+    fn unknown_data_is_detected_only_after_blank_read() {
         let (mut head, unknown) = (Head::default(), Block([0x5a; BLOCK_BYTES]));
         let seen = [&unknown, &marked(), &Block::ZERO, &unknown, &unknown];
         let taken = seen.map(|block| head.shows_taken(BlockNo(0), block));
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_that_rots_takes_it() {
+    fn flipped_bit_does_not_count_as_reuse() {
         let mut head = Head::default();
         for bit in 0..8 * 600 {
             let mut block = marked();

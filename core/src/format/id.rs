@@ -1,4 +1,4 @@
-//! Numbers that name things, each a type of its own.
+//! Newtypes for identifiers and sequence numbers.
 
 use core::fmt;
 
@@ -9,8 +9,8 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The number after this one. Numbers are never reused and can't run out: 2^64 of them
-            /// at one a nanosecond last five centuries.
+            /// The next number. Numbers are never reused and cannot run out: at one per nanosecond,
+            /// 2^64 of them last five centuries.
             #[must_use]
             pub const fn next(self) -> $name {
                 $name(self.0 + 1)
@@ -38,25 +38,25 @@ macro_rules! number {
 }
 
 number! {
-    /// A mount, for as long as it is mounted. Unique on the volume for ever; 0 is nobody.
+    /// A client, from mount to unmount. Never reused on a volume; 0 is none.
     ClientId
-    /// A commit of the server's trees. Counts up by one, across terms; 0 is what mkfs wrote.
+    /// A commit of the server's trees. Increases by one per commit, across terms; mkfs writes 0.
     CommitNo
     /// An inode. Never reused; 1 is the root directory, 0 is none.
     Ino
     /// A sorted run of items. Never reused; 0 is none.
     RunId
-    /// A client transaction, in the order in which they were opened. 0 is none.
+    /// A client transaction, numbered in the order of opening. 0 is none.
     Seq
 }
 
-/// A leader's time in office: a round of the election and the slot that won it. Ordered by round,
-/// then slot, so that two leaders of one round still differ.
+/// A leader's term: an election round and the slot that won it. Ordered by round, then slot, so two
+/// leaders of one round still have different terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(u64);
 
 impl Term {
-    /// Before the first: what mkfs wrote.
+    /// The term that mkfs writes, which precedes every elected term.
     pub const NONE: Term = Term(0);
 
     /// The term of this round and slot. Rounds stay below 2^56.
@@ -66,13 +66,13 @@ impl Term {
         Term(round << 8 | slot as u64)
     }
 
-    /// The round of the election.
+    /// The election round.
     #[must_use]
     pub const fn round(self) -> u64 {
         self.0 >> 8
     }
 
-    /// The slot of the leader.
+    /// The leader's quorum slot.
     #[must_use]
     pub const fn slot(self) -> u8 {
         self.0 as u8

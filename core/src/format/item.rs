@@ -1,24 +1,24 @@
-//! Values of items: what stands behind a key.
+//! Item values.
 //!
 //! | item | value |
 //! |---|---|
 //! | inode | [`InodeRecord`] |
-//! | directory entry (by name, position, link back: the same) | [`DirentRecord`], then the name |
+//! | directory entry (by name, by position, back reference) | [`DirentRecord`], then the name |
 //! | xattr part 0 | [`XattrRecord`], then the name, then the start of the value |
-//! | xattr part 1.. | the value goes on |
+//! | xattr part 1.. | the rest of the value |
 //! | symlink part | the target's bytes, without a terminating NUL |
 //! | file extent | [`ExtentRecord`] |
 //! | index entries, orphan | nothing |
 //!
 //! # Invariants
 //!
-//! * No value is longer than [`VALUE_BYTES_MAX`]. A value in parts has parts of exactly that size,
-//!   but for the last, which is shorter or as long, and never empty.
-//! * The types of this module that aren't records hold only what has been checked; what a `parse`
-//!   accepts, its `emit` writes again byte for byte.
+//! * No value is longer than [`VALUE_BYTES_MAX`]. In a multi-part value every part but the last has
+//!   exactly that size, and the last is not empty.
+//! * The non-record types of this module hold only validated data. Whatever `parse` accepts, `emit`
+//!   reproduces byte for byte.
 //!
-//! What this module deliberately doesn't know: what several items must have in common (sums, twins,
-//! counts), which is for whoever reads more than one.
+//! Consistency between items (totals, counts, the three copies of a directory entry) is checked by
+//! the code that reads several of them.
 
 use super::key::{FIRST_POS, FileBlock, ItemKey, LAST_POS, SYMLINK_PARTS_MAX};
 use super::{BlockNo, Ino, Seq};
@@ -27,25 +27,25 @@ use crate::record;
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Longest value of an item, in bytes.
+/// Maximum length of an item value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 512;
 
-/// Room for one value.
+/// A buffer for one value.
 pub type ValueBuf = [u8; VALUE_BYTES_MAX];
 
-/// Longest name of a directory entry or an extended attribute, in bytes.
+/// Maximum name length of a directory entry or an extended attribute, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Longest target of a symlink, in bytes.
+/// Maximum length of a symlink target, in bytes.
 pub const SYMLINK_BYTES_MAX: u64 = 4095;
 
-/// Longest value of an extended attribute, in bytes.
+/// Maximum length of an extended attribute's value, in bytes.
 pub const XATTR_BYTES_MAX: usize = 65536;
 
-/// Largest size of a file, in bytes.
+/// Maximum file size, in bytes.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 
-/// Most names one inode can have.
+/// Maximum link count of an inode.
 pub const LINKS_MAX: u32 = i32::MAX as u32;
 
 /// [`InodeRecord::version`] that this program writes.
@@ -54,7 +54,7 @@ pub const INODE_VERSION: u16 = 1;
 record! {
     /// A point in time.
     pub struct TimeRecord [12] {
-        /// Seconds since 1970 began in UTC, without leap seconds. May be negative.
+        /// Seconds since the Unix epoch, without leap seconds. May be negative.
         sec: I64,
         /// Nanoseconds to add, below 10^9.
         nsec: U32,
@@ -62,57 +62,59 @@ record! {
 
     /// An inode.
     pub struct InodeRecord [144] {
-        /// 1: the fields below. A later version appends fields, and a feature bit of the volume
-        /// keeps programs away that don't know it.
+        /// 1 for the layout below. A later version appends fields, and a volume feature bit locks
+        /// out programs that do not support it.
         version: U16,
         /// Zero.
         reserved: [u8; 2],
-        /// Bit 0: a truncation to `size` is in progress, extents behind it are to be removed. Bit
-        /// 1: somebody has asked for the space that is reserved behind it. On volumes with bit 0 of
+        /// Bit 0: a truncation to `size` is in progress, and extents past it remain to be removed.
+        /// Bit 1: the space reserved past EOF was explicitly preallocated. On volumes with bit 0 of
         /// `incompat`, bit 2: immutable; bit 3: append-only.
         flags: U32,
-        /// Bytes of a file or of a symlink's target; of a directory, the sum of its names' lengths.
+        /// Size of a file or symlink target in bytes. For a directory, the total length of its
+        /// entries' names.
         size: U64,
         /// Transaction that last changed the inode. There is an index entry for it.
         meta_seq: U64,
         /// Transaction that last changed the file's data. Regular files have an index entry for it.
         data_seq: U64,
-        /// Grows whenever the file's data changes, but not when they come back from an archive.
+        /// Increases whenever the file's data changes, but not when it is restored from an archive.
         data_version: U64,
         /// Blocks that hold data.
         online_blocks: U64,
-        /// Blocks whose data only an archive holds.
+        /// Blocks whose data is only in an archive.
         offline_blocks: U64,
-        /// Position of the directory's next entry: from 2, never reused. 0 in all but directories.
+        /// Position of the directory's next entry. Starts at 2 and is never reused. 0 for
+        /// non-directories.
         next_readdir_pos: U64,
-        /// Number of the next extended attribute. Never reused.
+        /// ID of the next extended attribute. Never reused.
         next_xattr_id: U64,
-        /// How many names the inode has; of a directory, 2 and one for each directory in it.
+        /// Link count. For a directory, 2 plus the number of subdirectories.
         nlink: U32,
         /// Owner.
         uid: U32,
         /// Group.
         gid: U32,
-        /// Type and permissions, as POSIX systems number them: `S_IFMT` and the low 12 bits.
+        /// Type and permissions in the POSIX encoding: `S_IFMT` and the low 12 bits.
         mode: U32,
-        /// Of a device: bits 0-7 and 20-31 the minor number, bits 8-19 the major. Else 0.
+        /// Device number: minor in bits 0-7 and 20-31, major in bits 8-19. 0 for other file types.
         rdev: U32,
-        /// On volumes with bit 0 of `incompat`: at least so many blocks are reserved and not
-        /// written. Counted from when somebody asks for space until none of it is left. Else 0.
+        /// On volumes with bit 0 of `incompat`: a lower bound on the number of reserved, unwritten
+        /// blocks. Maintained from an explicit preallocation until none of it is left; otherwise 0.
         unwritten_blocks: U32,
-        /// When it was last read.
+        /// Time of last access.
         atime: TimeRecord,
-        /// When the inode was last changed.
+        /// Time of last inode change.
         ctime: TimeRecord,
-        /// When the data were last changed.
+        /// Time of last data modification.
         mtime: TimeRecord,
-        /// When it was created.
+        /// Creation time.
         crtime: TimeRecord,
     }
 
-    /// A directory entry. The name follows, up to the value's end.
+    /// A directory entry. The name follows and extends to the end of the value.
     pub struct DirentRecord [25] {
-        /// The inode that is named.
+        /// The inode that the entry refers to.
         ino: U64,
         /// Hash of the name, see [`name_hash`](super::key::name_hash).
         hash: U64,
@@ -122,24 +124,25 @@ record! {
         kind: u8,
     }
 
-    /// Start of an extended attribute. The name follows, then the value, through all the parts.
+    /// The header of an extended attribute. The name follows, then the value, which continues
+    /// through the remaining parts.
     pub struct XattrRecord [3] {
-        /// Bytes of the name, at least 1.
+        /// Name length in bytes, at least 1.
         name_len: u8,
-        /// Bytes of the value. 0 in a part that is full: 65536, on volumes with bit 0 of
-        /// `incompat`.
+        /// Value length in bytes. On volumes with bit 0 of `incompat`, 0 in a full-size part means
+        /// 65536.
         value_len: U16,
     }
 
-    /// A run of a file's blocks. Its last block stands in the key.
+    /// A file extent. Its last file block is stored in the key.
     pub struct ExtentRecord [17] {
-        /// Block of the device that holds the first; 0 when none does.
+        /// First device block; 0 if the extent has no device blocks.
         map: U64,
-        /// Blocks of the run, at least 1.
+        /// Length in blocks, at least 1.
         len: U64,
-        /// Bit 0, OFFLINE: only an archive has the data. Bit 1, UNWRITTEN: the blocks of the device
-        /// are reserved and read as zeros. A run has blocks of the device or is OFFLINE, or both,
-        /// and then it is UNWRITTEN too: room for data that are to come back from the archive.
+        /// Bit 0, OFFLINE: the data is only in an archive. Bit 1, UNWRITTEN: the device blocks are
+        /// reserved and read as zeros. An extent has device blocks, is OFFLINE, or both. With both
+        /// it is also UNWRITTEN: the blocks are reserved for restoring the data from the archive.
         flags: u8,
     }
 }
@@ -179,7 +182,7 @@ impl FileKind {
     /// The mask of a mode's type bits.
     pub const MODE_MASK: u32 = 0o170_000;
 
-    /// The type of this number in a directory entry.
+    /// Decodes the type number stored in a directory entry.
     #[must_use]
     pub const fn parse(number: u8) -> Option<FileKind> {
         match number {
@@ -194,7 +197,7 @@ impl FileKind {
         }
     }
 
-    /// The type that the mode's type bits say.
+    /// Decodes the type bits of a mode.
     #[must_use]
     pub const fn of_mode(mode: u32) -> Option<FileKind> {
         match mode & FileKind::MODE_MASK {
@@ -231,7 +234,7 @@ impl FileKind {
 /// A point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time {
-    /// Seconds since 1970 began in UTC.
+    /// Seconds since the Unix epoch.
     pub sec: i64,
     /// Nanoseconds to add, below 10^9.
     pub nsec: u32,
@@ -248,17 +251,17 @@ impl Time {
     }
 }
 
-/// What nobody may do to a file or a directory, not even user 0, as chattr(1) sets it.
+/// The chattr(1) flags of a file or directory. They also bind root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Protection {
-    /// Nothing about it changes.
+    /// The inode cannot be modified.
     pub immutable: bool,
-    /// It only gains: a file data at its end, a directory names.
+    /// A file can only be appended to; a directory can only gain entries.
     pub append_only: bool,
 }
 
 impl Protection {
-    /// That of most inodes.
+    /// No flags set.
     pub const NONE: Protection = Protection { immutable: false, append_only: false };
 }
 
@@ -271,11 +274,11 @@ pub struct Inode {
     pub permissions: u16,
     /// A truncation is in progress.
     pub truncating: bool,
-    /// Somebody has asked for the space that is reserved behind the end.
+    /// The space reserved past EOF was explicitly preallocated.
     pub preallocated: bool,
-    /// What nobody may do to it.
+    /// The immutable and append-only flags.
     pub protection: Protection,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Transaction that last changed the inode.
     pub meta_seq: Seq,
@@ -285,34 +288,34 @@ pub struct Inode {
     pub data_version: u64,
     /// Blocks that hold data.
     pub online_blocks: u64,
-    /// Blocks whose data only an archive holds.
+    /// Blocks whose data is only in an archive.
     pub offline_blocks: u64,
-    /// Blocks that somebody has asked for, and nobody has written yet.
+    /// Blocks that were explicitly preallocated and not yet written.
     pub unwritten_blocks: u32,
     /// Position of the next entry, in a directory.
     pub next_readdir_pos: u64,
-    /// Number of the next extended attribute.
+    /// ID of the next extended attribute.
     pub next_xattr_id: u64,
-    /// How many names it has.
+    /// Link count.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Number of a device.
+    /// Device number.
     pub rdev: u32,
-    /// When it was last read.
+    /// Time of last access.
     pub atime: Time,
-    /// When the inode was last changed.
+    /// Time of last inode change.
     pub ctime: Time,
-    /// When the data were last changed.
+    /// Time of last data modification.
     pub mtime: Time,
-    /// When it was created.
+    /// Creation time.
     pub crtime: Time,
 }
 
 impl Inode {
-    /// What the value of an inode's item says.
+    /// Parses the value of an inode item.
     pub fn parse(value: &[u8]) -> Result<Inode, Corruption> {
         let record = InodeRecord::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
         if record.version.get() != INODE_VERSION || record.flags.get() & !INODE_FLAGS != 0 {
@@ -354,7 +357,7 @@ impl Inode {
         if inode.is_sane() { Ok(inode) } else { Err(Corruption::Value) }
     }
 
-    /// Whether the fields can be those of one inode.
+    /// Whether the fields are in range and consistent with the file type.
     fn is_sane(&self) -> bool {
         let sizes = match self.kind {
             FileKind::Symlink => 1..=SYMLINK_BYTES_MAX,
@@ -392,7 +395,7 @@ impl Inode {
             && (self.rdev == 0 || self.kind.is_device())
     }
 
-    /// The bytes of the item.
+    /// Encodes the inode as an item value.
     #[must_use]
     pub fn emit(&self) -> InodeRecord {
         let flag = |set: bool, flag: u32| if set { flag } else { 0 };
@@ -425,7 +428,7 @@ impl Inode {
         }
     }
 
-    /// Type and permissions in one number, as POSIX systems have them.
+    /// Type and permissions in the POSIX `st_mode` encoding.
     #[must_use]
     pub fn mode(&self) -> u32 {
         self.kind.mode() | u32::from(self.permissions)
@@ -436,14 +439,15 @@ impl Inode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Name<'a>(&'a [u8]);
 
-/// Why bytes can't be a name.
+/// The reason why a name is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameError {
     /// Empty.
     Empty,
     /// Longer than [`NAME_BYTES_MAX`].
     TooLong,
-    /// A NUL or, in a directory entry, a `/`; or `.` or `..`, which every directory has anyway.
+    /// Contains NUL or, for a directory entry, contains `/` or is one of the implicit entries `.`
+    /// and `..`.
     Forbidden,
 }
 
@@ -457,7 +461,7 @@ impl From<NameError> for Corruption {
 }
 
 impl<'a> Name<'a> {
-    /// The name that has these bytes.
+    /// Validates a name.
     pub fn parse(bytes: &'a [u8]) -> Result<Name<'a>, NameError> {
         if bytes.contains(&b'/') || bytes == b"." || bytes == b".." {
             return Err(NameError::Forbidden);
@@ -465,7 +469,7 @@ impl<'a> Name<'a> {
         Ok(Name(XattrName::parse(bytes)?.0))
     }
 
-    /// Its bytes.
+    /// The bytes of the name.
     #[must_use]
     pub fn bytes(&self) -> &'a [u8] {
         self.0
@@ -477,7 +481,7 @@ impl<'a> Name<'a> {
 pub struct XattrName<'a>(&'a [u8]);
 
 impl<'a> XattrName<'a> {
-    /// The name that has these bytes.
+    /// Validates a name.
     pub fn parse(bytes: &'a [u8]) -> Result<XattrName<'a>, NameError> {
         if bytes.is_empty() {
             return Err(NameError::Empty);
@@ -491,7 +495,7 @@ impl<'a> XattrName<'a> {
         Ok(XattrName(bytes))
     }
 
-    /// Its bytes.
+    /// The bytes of the name.
     #[must_use]
     pub fn bytes(&self) -> &'a [u8] {
         self.0
@@ -501,7 +505,7 @@ impl<'a> XattrName<'a> {
 /// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dirent<'a> {
-    /// The inode that is named.
+    /// The inode that the entry refers to.
     pub ino: Ino,
     /// Hash of the name.
     pub hash: u64,
@@ -514,7 +518,7 @@ pub struct Dirent<'a> {
 }
 
 impl<'a> Dirent<'a> {
-    /// What the value of any of an entry's three items says.
+    /// Parses the value of any of an entry's three items.
     pub fn parse(value: &'a [u8]) -> Result<Dirent<'a>, Corruption> {
         let (record, name) =
             DirentRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
@@ -527,7 +531,7 @@ impl<'a> Dirent<'a> {
         Ok(Dirent { ino, hash: record.hash.get(), pos, kind, name })
     }
 
-    /// Writes the value; returns its bytes.
+    /// Encodes the value into `buf` and returns the bytes written.
     pub fn emit<'b>(&self, buf: &'b mut ValueBuf) -> &'b [u8] {
         let record = DirentRecord {
             ino: self.ino.into(),
@@ -539,8 +543,8 @@ impl<'a> Dirent<'a> {
         &buf[..len]
     }
 
-    /// Whether this can be the value behind the key. The inode and the position stand in both; so
-    /// does the hash in the key by name.
+    /// Whether the entry matches the fields that `key` duplicates: the position, plus the hash in a
+    /// key by name or the inode in a back reference.
     #[must_use]
     pub fn agrees(&self, key: &ItemKey) -> bool {
         match *key {
@@ -566,19 +570,19 @@ pub struct Xattr<'a> {
 }
 
 impl<'a> Xattr<'a> {
-    /// An attribute, unless its value is longer than [`XATTR_BYTES_MAX`].
+    /// Creates an attribute, or returns `None` if the value exceeds [`XATTR_BYTES_MAX`].
     #[must_use]
     pub fn new(name: XattrName<'a>, value: &'a [u8]) -> Option<Xattr<'a>> {
         (value.len() <= XATTR_BYTES_MAX).then_some(Xattr { name, value })
     }
 
-    /// How many items it takes.
+    /// Number of items needed to store the attribute.
     #[must_use]
     pub fn parts(&self) -> u8 {
         xattr_parts(self.name.0.len(), self.value.len())
     }
 
-    /// Writes the value of a part; returns its bytes, none behind the last part.
+    /// Encodes one part into `buf` and returns the bytes written; empty past the last part.
     pub fn emit<'b>(&self, part: u8, buf: &'b mut ValueBuf) -> &'b [u8] {
         let record = XattrRecord {
             name_len: self.name.0.len() as u8,
@@ -590,7 +594,7 @@ impl<'a> Xattr<'a> {
     }
 }
 
-/// How many items an extended attribute takes.
+/// Number of items needed to store an extended attribute.
 fn xattr_parts(name_len: usize, value_len: usize) -> u8 {
     let bytes = size_of::<XattrRecord>() + name_len + value_len;
     u8::try_from(bytes.div_ceil(VALUE_BYTES_MAX)).expect("the lengths are bounded")
@@ -601,21 +605,21 @@ fn xattr_parts(name_len: usize, value_len: usize) -> u8 {
 pub struct XattrHead<'a> {
     /// The name.
     pub name: XattrName<'a>,
-    /// Bytes of the whole value.
+    /// Length of the complete value.
     pub value_len: usize,
-    /// As many of them as are in the first part.
+    /// The prefix of the value that is stored in the first part.
     pub start: &'a [u8],
 }
 
 impl<'a> XattrHead<'a> {
-    /// What the value of part 0 says.
+    /// Parses the value of part 0.
     pub fn parse(value: &'a [u8]) -> Result<XattrHead<'a>, Corruption> {
         let (record, rest) = XattrRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
         let (name, start) =
             rest.split_at_checked(record.name_len.into()).ok_or(Corruption::Bounds)?;
         let name = XattrName::parse(name)?;
         let value_len = match record.value_len.get() {
-            // The longest name alone doesn't fill a part.
+            // Unambiguous: with an empty value, even the longest name does not fill a part.
             0 if value.len() == VALUE_BYTES_MAX => XATTR_BYTES_MAX,
             len => len.into(),
         };
@@ -623,13 +627,13 @@ impl<'a> XattrHead<'a> {
         if value.len() == head.part_len(0) { Ok(head) } else { Err(Corruption::Bounds) }
     }
 
-    /// How many items the attribute takes.
+    /// Number of items that store the attribute.
     #[must_use]
     pub fn parts(&self) -> u8 {
         xattr_parts(self.name.0.len(), self.value_len)
     }
 
-    /// What the value of a later part says: more of the attribute's value.
+    /// Validates a later part and returns its share of the attribute's value.
     pub fn parse_part<'b>(&self, part: u8, value: &'b [u8]) -> Result<&'b [u8], Corruption> {
         if part > 0 && part < self.parts() && value.len() == self.part_len(part) {
             Ok(value)
@@ -644,20 +648,20 @@ impl<'a> XattrHead<'a> {
     }
 }
 
-/// How many items a symlink's target takes.
+/// Number of items needed to store a symlink target.
 #[must_use]
 pub fn symlink_parts(target_len: u64) -> u8 {
     let parts = target_len.div_ceil(VALUE_BYTES_MAX as u64);
     parts.min(SYMLINK_PARTS_MAX.into()) as u8
 }
 
-/// The value of a part of a symlink's target; none behind the last part.
+/// Returns one part of a symlink target; empty past the last part.
 #[must_use]
 pub fn symlink_part(target: &[u8], part: u8) -> &[u8] {
     target.chunks(VALUE_BYTES_MAX).nth(part.into()).unwrap_or(&[])
 }
 
-/// What the value of a symlink's part says: bytes of a target that has `target_len` of them.
+/// Validates one part of a symlink target of `target_len` bytes.
 pub fn parse_symlink_part(value: &[u8], part: u8, target_len: u64) -> Result<&[u8], Corruption> {
     let before = u64::from(part) * VALUE_BYTES_MAX as u64;
     let len = target_len.saturating_sub(before).min(VALUE_BYTES_MAX as u64);
@@ -667,32 +671,32 @@ pub fn parse_symlink_part(value: &[u8], part: u8, target_len: u64) -> Result<&[u
     if value.contains(&0) { Err(Corruption::Value) } else { Ok(value) }
 }
 
-/// Where a run of a file's blocks stands.
+/// The location of a file extent's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapping {
-    /// These and the following blocks of the device hold the data.
+    /// The device blocks starting here hold the data.
     Data(BlockNo),
-    /// These and the following blocks of the device are reserved; the data are zeros.
+    /// The device blocks starting here are reserved and read as zeros.
     Reserved(BlockNo),
-    /// Only an archive has the data.
+    /// The data is only in an archive.
     Offline,
-    /// Only an archive has the data; these and the following blocks are reserved for them.
+    /// The data is only in an archive; the device blocks starting here are reserved for it.
     OfflineReserved(BlockNo),
 }
 
-/// A run of a file's blocks.
+/// A contiguous range of a file's blocks and its mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileExtent {
-    /// Its last block.
+    /// Last file block.
     pub last: FileBlock,
-    /// How many blocks it has, at least 1.
+    /// Length in blocks, at least 1.
     pub len: u64,
-    /// Where they stand.
+    /// Location of the data.
     pub mapping: Mapping,
 }
 
 impl FileExtent {
-    /// What the value says of the extent whose key has this last block.
+    /// Parses the value of the extent item whose key contains `last`.
     pub fn parse(last: FileBlock, value: &[u8]) -> Result<FileExtent, Corruption> {
         let record = ExtentRecord::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
         let (map, len) = (record.map.get(), record.len.get());
@@ -713,7 +717,7 @@ impl FileExtent {
         Ok(FileExtent { last, len, mapping })
     }
 
-    /// The bytes of the item.
+    /// Encodes the extent as an item value.
     #[must_use]
     pub fn emit(&self) -> ExtentRecord {
         let (map, flags) = match self.mapping {
@@ -725,20 +729,20 @@ impl FileExtent {
         ExtentRecord { map: map.0.into(), len: self.len.into(), flags }
     }
 
-    /// Its first block.
+    /// First file block.
     #[must_use]
     pub fn first(&self) -> FileBlock {
         FileBlock(self.last.0 - (self.len - 1))
     }
 }
 
-/// Checks the value of an item that has none: an index entry, or an orphan.
+/// Checks that the value of an index entry or orphan item is empty.
 pub fn parse_empty(value: &[u8]) -> Result<(), Corruption> {
     if value.is_empty() { Ok(()) } else { Err(Corruption::Bounds) }
 }
 
-/// Fills the buffer from the concatenation of the pieces, without its first `skip` bytes; returns
-/// how many bytes that are.
+/// Fills `buf` from the concatenation of `pieces`, skipping the first `skip` bytes. Returns the
+/// number of bytes copied.
 fn gather(buf: &mut ValueBuf, mut skip: usize, pieces: &[&[u8]]) -> usize {
     let mut len = 0;
     for piece in pieces {

@@ -1,23 +1,21 @@
-//! A mount's journal: transactions that are written down instead of sent.
+//! The per-client journal, which makes a transaction durable without sending it to the leader.
 //!
 //! ```text
 //!   | 0 | 1 | 2 | 3 | runs of one half ...        | runs of the other half ...  |
 //!    \_____/ \_____/
-//!    entries of one half, and of the other: each pair is written in turn
+//!    entries of one half, and of the other: the two blocks of a pair alternate
 //! ```
 //!
-//! An *entry* is its mount's open transaction as it stood at some moment: all of it, so only the
-//! newest of a transaction matters. Entries are numbered through the mount's life. The client's
-//! record says up to which number they are *void*, because the volume has what they hold; each
-//! entry says on top of which number it is to be recorded, its *base*.
+//! An *entry* is a complete snapshot of the client's open transaction, so only the newest entry of
+//! each transaction matters. Entries are numbered over the client's lifetime. Entries up to
+//! `entries_void` in the client's record are *void*: their changes are already committed to the
+//! volume. Each entry names its *base*, the entry on top of which it must be replayed.
 //!
 //! # Invariants
 //!
-//! * An entry is one block, so it is whole or not there.
-//! * Its header bears its client's number, and it has the mount's nonce: what others have left in
-//!   these blocks is no entry.
-//!
-//! What this module deliberately doesn't know: when entries are written, and who reads them.
+//! * An entry is one checksummed block, so it is either complete or absent.
+//! * An entry has its client's ID in `header.seq` and the client's nonce in `nonce`. Blocks left by
+//!   other clients are therefore never accepted as entries.
 
 use super::block::{self, BlockHeader, Magic, Promise, Volume};
 use super::extent::Extent;
@@ -30,13 +28,13 @@ use crate::record;
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-/// Blocks for entries, with which a journal begins.
+/// Number of entry blocks at the start of a journal.
 pub const ENTRY_BLOCKS: u64 = 4;
-/// Blocks of the smallest journal.
+/// Minimum journal size, in blocks.
 pub const JOURNAL_BLOCKS_MIN: u16 = 64;
-/// Numbers for runs that are lent with a journal, and used in a circle: more than it has blocks.
+/// Number of run IDs lent with a journal. They are used cyclically and outnumber its blocks.
 pub const JOURNAL_RUN_IDS: u32 = 1 << 16;
-/// Extents used and freed, together, that an entry has room for.
+/// Maximum number of used and freed extents, combined, in one entry.
 pub const ENTRY_EXTENTS_MAX: usize =
     (BLOCK_BYTES - size_of::<EntryHeader>() - RUNS_MAX * size_of::<RunRecord>())
         / size_of::<PoolPartRecord>();
@@ -44,68 +42,70 @@ pub const ENTRY_EXTENTS_MAX: usize =
 const _: () = assert!(ENTRY_EXTENTS_MAX <= USED_MAX && ENTRY_EXTENTS_MAX <= FREED_MAX);
 
 record! {
-    /// Stands before the lists of an entry: runs, oldest first; extents used; extents freed.
+    /// The header of an entry. Three lists follow: runs (oldest first), used extents and freed
+    /// extents.
     pub struct EntryHeader [80] {
-        /// `magic` is `ORje`, `seq` the client's number.
+        /// `magic` is `ORje`, `seq` the client ID.
         header: BlockHeader,
-        /// As in the client's record.
+        /// The nonce from the client's record.
         nonce: [u8; 16],
-        /// Counts the mount's entries, from 1.
+        /// Entry number, starting at 1 for each client.
         number: U64,
-        /// It holds all changes since the entry of this number.
+        /// The entry contains all changes made since entry `base`.
         base: U64,
-        /// When the oldest of them was made, for people: milliseconds since 1970; 0 if unknown.
+        /// Time of the oldest change in milliseconds since the Unix epoch; 0 if unknown. For
+        /// diagnostics only.
         since_ms: U64,
-        /// Runs.
+        /// Number of runs.
         runs: U16,
-        /// Extents of loans used.
+        /// Number of extents used from loans.
         used: U16,
-        /// Extents freed.
+        /// Number of extents freed.
         freed: U16,
         /// Zero.
         reserved: [u8; 2],
     }
 
-    /// What a leader writes before it reads the journal of a mount that may be alive. No two are
-    /// the same, and only that matters to mounts.
+    /// The eviction epoch block. A leader writes it before reading the journal of a client that may
+    /// still be alive. Every version is unique; clients only check whether it has changed.
     pub struct Bulletin [48] {
-        /// `magic` is `ORbu`; `seq` counts those that the server has written.
+        /// `magic` is `ORbu`; `seq` counts the server's writes of this block.
         header: BlockHeader,
         /// The leader's term.
         term: U64,
-        /// Who is evicted.
+        /// The client being evicted.
         client: U64,
     }
 }
 
-/// An entry, verified.
+/// A verified entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalEntry<'b> {
-    /// Counts the mount's entries, from 1.
+    /// Entry number, starting at 1 for each client.
     pub number: u64,
-    /// It holds all changes since the entry of this number.
+    /// The entry contains all changes made since entry `base`.
     pub base: u64,
-    /// When the oldest of them was made: milliseconds since 1970; 0 if unknown.
+    /// Time of the oldest change in milliseconds since the Unix epoch; 0 if unknown.
     pub since_ms: u64,
-    /// The changed items, oldest run first. One run at least, [`RUNS_MAX`] at the most.
+    /// The changed items: 1 to [`RUNS_MAX`] runs, oldest first.
     pub runs: &'b [RunRecord],
-    /// What the changes have used of the mount's loans.
+    /// The parts of the client's loans that the changes used.
     pub used: PoolParts<'b>,
-    /// What they have freed. With `used` at most [`ENTRY_EXTENTS_MAX`].
+    /// The extents that the changes freed. At most [`ENTRY_EXTENTS_MAX`] together with `used`.
     pub freed: PoolParts<'b>,
 }
 
-/// Whose entries are written, or looked for.
+/// The identity of the client that owns a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Author {
-    /// The mount's number.
+    /// The client ID.
     pub client: ClientId,
-    /// Its nonce.
+    /// The client's nonce.
     pub nonce: [u8; 16],
 }
 
 impl<'b> JournalEntry<'b> {
-    /// The entry in the bytes of a block that [`block::open`] has accepted.
+    /// Parses a block that [`block::open`] has accepted.
     pub fn parse(bytes: &'b [u8], nonce: &[u8; 16]) -> Result<JournalEntry<'b>, Corruption> {
         let (header, rest) = EntryHeader::ref_from_prefix(bytes).map_err(|_| Corruption::Bounds)?;
         if header.nonce != *nonce && !is_active(Mutant::ForeignEntryTaken) {
@@ -132,7 +132,7 @@ impl<'b> JournalEntry<'b> {
         Ok(JournalEntry { number, base, since_ms: header.since_ms.get(), runs, used, freed })
     }
 
-    /// Makes a block of it, for this address.
+    /// Encodes the entry into `block` and seals it for `blkno`.
     pub fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo, author: &Author) {
         let header = EntryHeader {
             header: BlockHeader::new_zeroed(),
@@ -156,15 +156,15 @@ impl<'b> JournalEntry<'b> {
     }
 }
 
-/// The blocks for the runs of half 0 or 1 of a journal.
+/// The run area of half 0 or 1 of a journal.
 #[must_use]
 pub fn half(journal: Extent, half: u64) -> Extent {
     let blocks = journal.len().saturating_sub(ENTRY_BLOCKS) / 2;
     Extent::new(journal.start().plus(ENTRY_BLOCKS + half * blocks), blocks)
 }
 
-/// What a replay would record, in its order, of a client whose journal begins at `start` with these
-/// blocks.
+/// Returns the entries that a replay would apply, in order. `blocks` are the entry blocks of the
+/// client's journal, which begins at `start`.
 pub fn unreplayed<'b>(
     blocks: [&'b Block; ENTRY_BLOCKS as usize],
     volume: &Volume,

@@ -1,4 +1,4 @@
-//! The key of an item: 27 bytes, whose order is the order of everything in the volume.
+//! Item keys: 27 bytes that define the order of all items in a volume.
 //!
 //! | item | zone | first | kind | second | third | fourth |
 //! |---|---|---|---|---|---|---|
@@ -6,29 +6,27 @@
 //! | index by data change | 1 | 0 | 2 | seq | ino | 0 |
 //! | orphan | 1 | 0 | 8 | ino | 0 | 0 |
 //! | inode | 3 | ino | 1 | 0 | 0 | 0 |
-//! | xattr part | 3 | ino | 2 | hash of the name | xattr's number | part |
+//! | xattr part | 3 | ino | 2 | hash of the name | xattr ID | part |
 //! | directory entry by name | 3 | directory | 3 | hash of the name | position | 0 |
 //! | directory entry by position | 3 | directory | 4 | position | 0 | 0 |
-//! | link back to a directory entry | 3 | ino | 5 | directory | position | 0 |
+//! | back reference to a directory entry | 3 | ino | 5 | directory | position | 0 |
 //! | symlink part | 3 | ino | 6 | part | 0 | 0 |
 //! | file extent | 3 | ino | 7 | *last* block | 0 | 0 |
 //!
-//! Zone 2 (first: a client's number) and zone 4 (kind 1: rename) hold no items: they exist only as
-//! names of locks.
+//! Zone 2 (`first` is a client ID) and zone 4 (kind 1: rename) hold no items. Their keys are used
+//! only as lock names.
 //!
-//! An extent is keyed by its last block, so that the first item at or behind block B is the extent
-//! that holds B or, if none does, the next one. Orphans stand in the index zone and not among their
-//! inode's items, so that they are found without reading every inode; and not under the client that
-//! made them, because whoever closes the file last deletes it.
+//! An extent is keyed by its last block, so the first item at or after block B is the extent that
+//! contains B or, if there is none, the next extent. Orphans are stored in the index zone, not
+//! among their inode's items, so that they can be found without reading every inode. They are not
+//! keyed by the client that created them, because the last client to close the file deletes it.
 //!
 //! # Invariants
 //!
-//! * [`Key`] is ordered by its fields as they are listed; [`KeyBytes`] is big-endian, so that
-//!   comparing bytes gives the same order.
-//! * Every 27 bytes are a key, because a range may end anywhere; only some keys are those of an
-//!   item, and [`ItemKey`] can't hold any other.
-//!
-//! What this module deliberately doesn't know: values, and which lock covers which key.
+//! * [`Key`] is ordered by its fields in declaration order. [`KeyBytes`] is big-endian, so a
+//!   bytewise comparison gives the same order.
+//! * Any 27 bytes form a key, because a range may end anywhere. Only some keys identify an item,
+//!   and [`ItemKey`] can hold only those.
 
 use super::{ClientId, Ino, Seq};
 use crate::error::Corruption;
@@ -40,11 +38,11 @@ use zerocopy::IntoBytes;
 use zerocopy::big_endian::U64;
 
 record! {
-    /// A key on disk and wire. The only big-endian structure: comparing its bytes compares keys.
+    /// The on-disk and wire form of a key. It is big-endian, so comparing bytes compares keys.
     pub struct KeyBytes [27] {
         /// A [`Zone`].
         zone: u8,
-        /// What the item belongs to: an inode, a client, or 0.
+        /// The item's owner: an inode, a client, or 0.
         first: U64,
         /// Kind of item, numbered within the zone.
         kind: u8,
@@ -52,13 +50,13 @@ record! {
         second: U64,
         /// Depends on the kind.
         third: U64,
-        /// Number of the part, for values that take several items; else 0.
+        /// Part number of a multi-part value; otherwise 0.
         fourth: u8,
     }
 }
 
 impl KeyBytes {
-    /// All zeroes: less than the key of any item, and so free to mean that there is none.
+    /// The all-zero key. It is less than every item's key and can therefore mean "none".
     pub const ZERO: KeyBytes = KeyBytes {
         zone: 0,
         first: U64::ZERO,
@@ -68,8 +66,8 @@ impl KeyBytes {
         fourth: 0,
     };
 
-    /// Numbers of the same order as the bytes, which compare without a call. The 5 bytes that are
-    /// in both are equal when the second one counts.
+    /// Two integers that order like the bytes and can be compared without calling `memcmp`. They
+    /// overlap in 5 bytes, which are equal whenever the second integer decides.
     #[must_use]
     pub(crate) fn numbers(&self) -> (u128, u128) {
         let bytes = self.as_bytes();
@@ -91,12 +89,12 @@ impl Ord for KeyBytes {
     }
 }
 
-/// Name of an item, or one end of a range of them.
+/// The key of an item, or a bound of a key range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// A [`Zone`], in the key of an item.
     pub zone: u8,
-    /// What the item belongs to.
+    /// The item's owner.
     pub first: u64,
     /// Kind of item, numbered within the zone.
     pub kind: u8,
@@ -104,7 +102,7 @@ pub struct Key {
     pub second: u64,
     /// Depends on the kind.
     pub third: u64,
-    /// Number of the part.
+    /// Part number.
     pub fourth: u8,
 }
 
@@ -112,11 +110,12 @@ pub struct Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Zone {
-    /// Indices over all inodes. Written blindly, under write-only locks.
+    /// Indexes over all inodes. Written without reading, under write-only locks.
     Index = 1,
-    /// One client's own. Only a name of a lock: who is granted it knows that the client has gone.
+    /// Per-client keys, used only as lock names. A grant of a client's lock to another client shows
+    /// that its owner has left.
     Private = 2,
-    /// Everything that belongs to one inode.
+    /// The items of each inode.
     Fs = 3,
     /// Names of locks that cover no items.
     Lock = 4,
@@ -135,7 +134,7 @@ pub enum IndexKind {
 }
 
 impl IndexKind {
-    /// The kind of this number.
+    /// Decodes a kind number.
     #[must_use]
     pub const fn parse(number: u8) -> Option<IndexKind> {
         match number {
@@ -159,11 +158,11 @@ pub enum FsKind {
     Dirent = 3,
     /// A directory entry, found by its position.
     Readdir = 4,
-    /// A directory entry, found from the inode it names.
+    /// A back reference from an inode to a directory entry that refers to it.
     Backref = 5,
     /// A part of a symlink's target.
     Symlink = 6,
-    /// Where a run of a file's blocks stands.
+    /// A file extent.
     Extent = 7,
 }
 
@@ -175,28 +174,29 @@ pub const RENAME_KIND: u8 = 1;
 pub struct FileBlock(pub u64);
 
 impl FileBlock {
-    /// The last block a file can have: its bytes are still numbered by an `i64`.
+    /// The highest file block whose byte offsets fit in an `i64`.
     pub const MAX: FileBlock = FileBlock((1 << 51) - 1);
 }
 
-/// Position of a directory's first entry. Those before it stand for `.` and `..`, which are no
-/// items.
+/// Position of a directory's first entry. Lower positions represent `.` and `..`, which are not
+/// stored.
 pub const FIRST_POS: u64 = 2;
 
-/// The last position an entry can have, so that the one to resume from behind it still is a number.
+/// The highest entry position, chosen so that the position after it does not overflow.
 pub const LAST_POS: u64 = u64::MAX - 1;
 
-/// Parts of an extended attribute: its header, a name of 255 bytes and a value of 65535.
+/// Maximum number of parts of an extended attribute: a header, a 255-byte name and a 65536-byte
+/// value.
 pub const XATTR_PARTS_MAX: u8 = 129;
 
-/// Parts of a symlink's target of 4095 bytes.
+/// Maximum number of parts of a symlink target (4095 bytes).
 pub const SYMLINK_PARTS_MAX: u8 = 8;
 
 impl Key {
-    /// Before all others.
+    /// The smallest key.
     pub const MIN: Key = Key { zone: 0, first: 0, kind: 0, second: 0, third: 0, fourth: 0 };
 
-    /// Behind all others.
+    /// The largest key.
     pub const MAX: Key = Key {
         zone: u8::MAX,
         first: u64::MAX,
@@ -226,7 +226,7 @@ impl Key {
         Key::index(IndexKind::DataSeq, seq.0, ino.0)
     }
 
-    /// The note that the inode has no links and is to be deleted.
+    /// The orphan item, which marks an inode without links for deletion.
     #[must_use]
     pub const fn orphan(ino: Ino) -> Key {
         Key::index(IndexKind::Orphan, ino.0, 0)
@@ -238,13 +238,13 @@ impl Key {
         Key::fs(ino, FsKind::Inode, 0, 0, 0)
     }
 
-    /// A part of the inode's extended attribute with this hash of its name and this number.
+    /// A part of the inode's extended attribute with this name hash and ID.
     #[must_use]
     pub const fn xattr(ino: Ino, hash: u64, id: u64, part: u8) -> Key {
         Key::fs(ino, FsKind::Xattr, hash, id, part)
     }
 
-    /// The directory's entry with this hash of its name, at this position.
+    /// The directory's entry with this name hash and position.
     #[must_use]
     pub const fn dirent(dir: Ino, hash: u64, pos: u64) -> Key {
         Key::fs(dir, FsKind::Dirent, hash, pos, 0)
@@ -256,7 +256,7 @@ impl Key {
         Key::fs(dir, FsKind::Readdir, pos, 0, 0)
     }
 
-    /// The inode's link back to the directory's entry at this position.
+    /// The inode's back reference to the directory's entry at this position.
     #[must_use]
     pub const fn backref(ino: Ino, dir: Ino, pos: u64) -> Key {
         Key::fs(ino, FsKind::Backref, dir.0, pos, 0)
@@ -274,16 +274,16 @@ impl Key {
         Key::fs(ino, FsKind::Extent, last.0, 0, 0)
     }
 
-    /// Where a client's private zone starts.
+    /// The first key of a client's range in the private zone.
     #[must_use]
     pub const fn private(client: ClientId) -> Key {
         Key { zone: Zone::Private as u8, first: client.0, ..Key::MIN }
     }
 
-    /// What the rename lock is called.
+    /// The name of the rename lock.
     pub const RENAME: Key = Key { zone: Zone::Lock as u8, kind: RENAME_KIND, ..Key::MIN };
 
-    /// The key right behind this one.
+    /// The immediate successor of this key.
     #[must_use]
     pub fn next(self) -> Option<Key> {
         let (fourth, carry) = self.fourth.overflowing_add(1);
@@ -295,7 +295,7 @@ impl Key {
         (!carry).then_some(Key { zone, first, kind, second, third, fourth })
     }
 
-    /// The key right before this one.
+    /// The immediate predecessor of this key.
     #[must_use]
     pub fn prev(self) -> Option<Key> {
         let (fourth, borrow) = self.fourth.overflowing_sub(1);
@@ -342,7 +342,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// The text is not six decimal numbers with dots between them, or one is too large for its field.
+/// Parse error: the text is not six dot-separated decimal numbers, or a number overflows its field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySyntax;
 
@@ -368,7 +368,7 @@ impl FromStr for Key {
     }
 }
 
-/// The keys between two, both included. Never empty.
+/// An inclusive, non-empty range of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     first: Key,
@@ -379,13 +379,13 @@ impl KeyRange {
     /// Every key.
     pub const ALL: KeyRange = KeyRange { first: Key::MIN, last: Key::MAX };
 
-    /// The keys from `first` to `last`, unless they are in the wrong order.
+    /// The range `first..=last`, or `None` if `first > last`.
     #[must_use]
     pub fn new(first: Key, last: Key) -> Option<KeyRange> {
         (first <= last).then_some(KeyRange { first, last })
     }
 
-    /// Every key that has to do with an inode: its items in the fs zone.
+    /// All keys of an inode in [`Zone::Fs`].
     #[must_use]
     pub const fn inode(ino: Ino) -> KeyRange {
         let zone = Zone::Fs as u8;
@@ -407,32 +407,32 @@ impl KeyRange {
         self.last
     }
 
-    /// Whether the key is one of them.
+    /// Whether the range contains the key.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         self.first <= *key && *key <= self.last
     }
 
-    /// Whether all of the other's keys are.
+    /// Whether the range contains all keys of `other`.
     #[must_use]
     pub fn covers(&self, other: &KeyRange) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
-    /// The keys that both have.
+    /// The keys common to both ranges.
     #[must_use]
     pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
         KeyRange::new(self.first.max(other.first), self.last.min(other.last))
     }
 
-    /// Whether there is a key that both have.
+    /// Whether the ranges have a key in common.
     #[must_use]
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         self.intersection(other).is_some()
     }
 }
 
-/// What an item is, told by its key.
+/// A decoded, valid item key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ItemKey {
     /// Index by metadata change. No value.
@@ -455,13 +455,14 @@ pub enum ItemKey {
     Inode(Ino),
     /// A part of an extended attribute.
     Xattr {
-        /// The inode that has it.
+        /// The inode that owns the attribute.
         ino: Ino,
         /// [`name_hash`] of its name.
         hash: u64,
-        /// Tells attributes with one hash apart. Drawn from the inode's counter, never reused.
+        /// Distinguishes attributes with the same hash. Taken from `next_xattr_id` and never
+        /// reused.
         id: u64,
-        /// Which part, from 0.
+        /// Part number, from 0.
         part: u8,
     },
     /// A directory entry by name.
@@ -470,45 +471,45 @@ pub enum ItemKey {
         dir: Ino,
         /// [`name_hash`] of its name.
         hash: u64,
-        /// Its position, which tells entries with one hash apart.
+        /// The entry's position, which distinguishes entries with the same hash.
         pos: u64,
     },
     /// A directory entry by position.
     Readdir {
         /// The directory.
         dir: Ino,
-        /// Its position: drawn from the directory's counter, never reused.
+        /// The entry's position. Taken from `next_readdir_pos` and never reused.
         pos: u64,
     },
-    /// A link back to a directory entry.
+    /// A back reference to a directory entry.
     Backref {
-        /// The inode that is named.
+        /// The inode that the entry refers to.
         ino: Ino,
         /// The directory.
         dir: Ino,
-        /// The entry's position in it.
+        /// The entry's position in the directory.
         pos: u64,
     },
     /// A part of a symlink's target.
     Symlink {
         /// The symlink.
         ino: Ino,
-        /// Which part, from 0.
+        /// Part number, from 0.
         part: u8,
     },
-    /// A run of a file's blocks.
+    /// A file extent.
     Extent {
         /// The file.
         ino: Ino,
-        /// The last block of the run.
+        /// The last file block of the extent.
         last: FileBlock,
     },
 }
 
 impl ItemKey {
-    /// What the key names. Fails with [`Corruption::Value`] when it is no item's: an unknown zone
-    /// or kind, inode 0, a position or part that can't be; and with [`Corruption::Reserved`] when a
-    /// field that the kind doesn't use is not zero.
+    /// Decodes a key. Fails with [`Corruption::Value`] for an unknown zone or kind, inode 0, or a
+    /// position or part that is out of range, and with [`Corruption::Reserved`] if a field that the
+    /// kind does not use is nonzero.
     pub fn parse(key: &Key) -> Result<ItemKey, Corruption> {
         let Key { zone, first, kind, second, third, fourth } = *key;
         let item = if zone == Zone::Index as u8 {
@@ -570,7 +571,8 @@ fn part(number: u64, parts_max: u8) -> Result<u8, Corruption> {
     u8::try_from(number).ok().filter(|part| *part < parts_max).ok_or(Corruption::Value)
 }
 
-/// A volume's secret for hashing names, drawn by mkfs: nobody outside can make names collide.
+/// A volume's secret key for name hashing, generated by mkfs so that users cannot construct
+/// colliding names.
 #[derive(Clone, Copy)]
 pub struct NameSecret(pub [u8; 16]);
 

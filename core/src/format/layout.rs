@@ -1,11 +1,11 @@
-//! Where things stand on the device, and how large the fixed ones are.
+//! The device layout: addresses and sizes of the fixed structures.
 //!
 //! ```text
-//! block  0        a marker for programs that don't know volumes
-//!        1..16    never written; who labels block 0 or 1 takes the device away
+//! block  0        protective MBR, for programs that do not recognize Outrider volumes
+//!        1..16    never written; a foreign label in block 0 or 1 marks the device as reused
 //!        16       super block
 //!        32..39   quorum blocks, one for each of 7 slots
-//!        48       bulletin: changes whenever a mount with a journal is evicted
+//!        48       eviction epoch block: changes whenever a client with a journal is evicted
 //!        64..128  ring of 32 pairs of roots
 //!        256..    everything else: metadata blocks, runs, file data
 //!        last     spare copy of the super block
@@ -14,25 +14,25 @@
 use super::{BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 
-/// What others look at first.
+/// The [protective MBR](super::marker).
 pub const MARKER_BLKNO: BlockNo = BlockNo(0);
 /// The super block.
 pub const SUPER_BLKNO: BlockNo = BlockNo(16);
 /// The quorum block of slot 0; the others follow.
 pub const QUORUM_BLKNO: BlockNo = BlockNo(32);
-/// Voters a volume can have.
+/// Number of quorum slots, and thus the maximum number of voters.
 pub const SLOTS: usize = 7;
-/// The [bulletin](super::journal::Bulletin).
+/// The [eviction epoch block](super::journal::Bulletin).
 pub const BULLETIN_BLKNO: BlockNo = BlockNo(48);
 /// The first block of the first pair of roots.
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
-/// Pairs of roots: a round writes the pair of its number modulo this.
+/// Number of root pairs in the ring. Round `r` writes pair `r % ROOT_PAIRS`.
 pub const ROOT_PAIRS: u64 = 32;
-/// First block that is allocated to anything.
+/// The first allocatable block.
 pub const FIRST_BLKNO: BlockNo = BlockNo(256);
-/// Smallest volume: what the reserves of [`super::root`] take, and as much again for use.
+/// Minimum volume size: about twice the space of the reserves in [`super::root`].
 pub const BLOCKS_MIN: u64 = (64 << 20) / super::BLOCK_BYTES as u64;
-/// Largest volume, and so largest address plus one: 2^52 blocks, 16 EiB of bytes.
+/// Maximum volume size, and thus the highest address plus one: 2^52 blocks (16 EiB).
 pub const BLOCKS_MAX: u64 = 1 << 52;
 
 /// The quorum block of this slot.
@@ -42,7 +42,7 @@ pub fn quorum_blkno(slot: u8) -> BlockNo {
     QUORUM_BLKNO.plus(u64::from(slot))
 }
 
-/// Where the root of this commit stands: in the pair of the term's round, the two taken in turn.
+/// The address of this commit's root. Commits alternate between the two blocks of the round's pair.
 #[must_use]
 pub fn root_blkno(term: Term, commit: CommitNo) -> BlockNo {
     let pair = if is_active(Mutant::SharedRoots) { 0 } else { term.round() % ROOT_PAIRS };

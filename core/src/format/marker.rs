@@ -1,23 +1,22 @@
-//! What the first block says to programs that don't know volumes: that something is here.
+//! The marker in block 0, which shows other programs that the device is in use.
 //!
-//! It is a protective MBR, as stands before a GPT: one partition of type 0xee over the whole
-//! device, of which no system makes a device. blkid and wipefs show it, mkfs of others asks because
-//! of it, and nobody takes it for a file system. Volumes without it are as good.
-//!
-//! What this module deliberately doesn't know: the volume.
+//! It is a protective MBR like the one that precedes a GPT: a single partition of type 0xee that
+//! spans the device, for which no operating system creates a partition device. blkid and wipefs
+//! report it, other file systems' mkfs programs ask before overwriting it, and no tool mistakes it
+//! for a file system. A volume without the marker is equally valid.
 
 use super::Block;
 
-/// Where the first partition's entry stands.
+/// Offset of the first partition entry.
 pub const ENTRY: usize = 446;
-/// Not bootable; from the second sector on, as cylinder, head and sector; type 0xee; to a sector
-/// that can't be said so; from sector 1 on, and so many sectors that they can't be said either.
+/// The partition entry: not bootable; CHS start at the second sector; type 0xee; CHS end saturated;
+/// LBA start 1; sector count saturated.
 pub const WHOLE_DEVICE: [u8; 16] =
     [0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff, 1, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
-/// Where the signature of an MBR stands.
+/// Offset of the MBR signature.
 const SIGNATURE: usize = 510;
 
-/// The whole of it.
+/// The complete marker sector.
 pub const SECTOR: [u8; 512] = {
     let mut sector = [0; 512];
     let (_, table) = sector.split_at_mut(ENTRY);
@@ -26,19 +25,19 @@ pub const SECTOR: [u8; 512] = {
     sector
 };
 
-/// Writes it into a block that is zero.
+/// Writes the marker into a zeroed block.
 pub fn emit(block: &mut Block) {
     block.0[..SECTOR.len()].copy_from_slice(&SECTOR);
 }
 
-/// Whether a device that begins so has an MBR with a partition that is not the marker's: one with
-/// a type and a size, both of its own.
+/// Whether `start`, the beginning of a device, has an MBR with a real partition: one whose type and
+/// size are both nonzero and both differ from the marker's.
 #[must_use]
 pub fn has_partitions(start: &[u8]) -> bool {
-    let is_own = |entry: &[u8]| {
+    let is_real = |entry: &[u8]| {
         let (kind, size) = (entry[4], &entry[12..]);
         kind != 0 && kind != WHOLE_DEVICE[4] && size != [0; 4] && size != &WHOLE_DEVICE[12..]
     };
     start.get(SIGNATURE..SECTOR.len()) == Some(&SECTOR[SIGNATURE..])
-        && start[ENTRY..SIGNATURE].chunks(WHOLE_DEVICE.len()).any(is_own)
+        && start[ENTRY..SIGNATURE].chunks(WHOLE_DEVICE.len()).any(is_real)
 }

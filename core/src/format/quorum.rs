@@ -1,22 +1,18 @@
-//! A voter's quorum block: what one voter says about itself, and the only block it ever writes for
-//! the election.
+//! The quorum block: a voter's published state, and the only block that it writes for the election.
 //!
 //! # Invariants
 //!
-//! * The block of slot `s` stands at `base + s`, always, for all [`SLOTS`] slots, whether a voter
-//!   is configured there or not. `mkfs` writes all of them blank.
-//! * Everything a version of the block says stands in its first 512 bytes, and the rest is zero in
-//!   every version. A write torn at a sector therefore leaves the old version or the new one, never
-//!   a third: an invalid block is damage, not a crash.
-//! * `header.seq` counts the writes of the slot, across voters that follow each other in it, and
-//!   begins again at 1 after [`SEQ_MAX`]. 0 is the blank block; two versions of one writer never
-//!   share a number.
-//! * `term` is what the slot stands for: its claim while [`State::Claiming`], else the last term it
-//!   was elected in. `held` is that last term always, so that a claim can be withdrawn.
+//! * The block of slot `s` is at `base + s` for all [`SLOTS`] slots, whether or not a voter is
+//!   configured there. `mkfs` writes all of them blank.
+//! * All fields are in the first 512 bytes, and the rest of the block is always zero. A write torn
+//!   at a sector boundary therefore leaves either the old or the new version, and an invalid block
+//!   indicates corruption, not a crash.
+//! * `header.seq` counts the writes to the slot across successive voters, and wraps to 1 after
+//!   [`SEQ_MAX`]. 0 marks the blank block. One writer never uses a number for two versions.
+//! * `term` is the claimed term in [`State::Claiming`], and otherwise the last term in which the
+//!   slot was elected. `held` is always the latter, so that a claim can be withdrawn.
 //!
-//! [`QuorumBlock`] is bytes that may be anything; [`Ballot`] is what they were found to mean.
-//!
-//! What this module deliberately doesn't know: who wins.
+//! [`QuorumBlock`] is the raw record; [`Ballot`] is its verified contents.
 
 use super::block::{self, BlockHeader, Magic, Promise, Volume};
 use super::{Block, BlockNo, CommitNo, Term};
@@ -27,29 +23,28 @@ use outrider_hal::Endpoint;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-/// Slots for voters that a volume has, and blocks in its quorum area.
+/// Number of quorum slots, and of blocks in the quorum area.
 pub const SLOTS: usize = 7;
 
-/// The latest round a block may speak of. Rounds start at 1 and cost an election each, so this is
-/// never reached; a block that says more is damaged or forged.
+/// The highest valid round. Rounds start at 1 and each takes an election, so this is never reached;
+/// a block with a higher round is corrupt or forged.
 pub const ROUND_MAX: u64 = 1 << 48;
 
-/// The greatest number a write may have. A slot that is written each millisecond has as many in
-/// 8900 years, so a block that says more is damaged or forged; and the number after it can be
-/// counted.
+/// The highest valid write sequence number. One write per millisecond reaches it after 8900 years,
+/// so a block with a higher number is corrupt or forged. Incrementing it cannot overflow.
 pub const SEQ_MAX: u64 = 1 << 48;
 
-/// The longest lease a block may speak of, in milliseconds.
+/// The longest valid lease, in milliseconds.
 pub const LEASE_MS_MAX: u32 = 60_000;
 
-/// In [`QuorumBlock::flags`]: the writer stops as soon as another voter would lead in its place.
+/// In [`QuorumBlock::flags`]: the writer will shut down as soon as another voter can take over.
 pub const LEAVING: u8 = 1;
 
 /// In [`QuorumBlock::flags`]: when the term `held` ended, no client was recorded.
 pub const VACANT: u8 = 2;
 
 record! {
-    /// What stands at the start of a voter's block. The rest of the block is zero.
+    /// The record at the start of a quorum block. The rest of the block is zero.
     pub struct QuorumBlock [512] {
         /// Magic [`Magic::Quorum`]; `seq` counts the writes of the slot.
         header: BlockHeader,
@@ -57,25 +52,25 @@ record! {
         term: U64,
         /// The last term the slot was elected in, 0 for none.
         held: U64,
-        /// The latest round the writer has seen anywhere.
+        /// The highest round that the writer has seen.
         highest_round: U64,
-        /// Generation of the quorum configuration the writer goes by.
+        /// Generation of the quorum configuration that the writer uses.
         config_gen: U64,
         /// The newest commit that any voter has seen confirmed; `confirmed_term` is its leader's.
         confirmed: U64,
-        /// How long the writer's lease runs from the submission of this write, in milliseconds.
+        /// Duration of the writer's lease from the submission of this write, in milliseconds.
         lease_ms: U32,
-        /// Mounts that reach the writer, its own counted.
+        /// Number of mounts that can reach the writer, including its own.
         mounts: U32,
-        /// Drawn at random when the writer was started.
+        /// Generated randomly when the writer starts.
         incarnation: [u8; 16],
-        /// The host the writer runs on, the same after a reboot.
+        /// ID of the writer's host; stable across reboots.
         host: [u8; 16],
-        /// The boot of that host, different after a reboot.
+        /// Boot ID of that host; changes at every reboot.
         boot: [u8; 16],
-        /// IPv6 address the leader listens at; zero unless it listens.
+        /// IPv6 address on which the leader listens; zero unless it is listening.
         addr: [u8; 16],
-        /// TCP port it listens at; zero unless it listens.
+        /// TCP port on which the leader listens; zero unless it is listening.
         port: U16,
         /// A [`State`].
         state: u8,
@@ -92,33 +87,33 @@ record! {
     }
 }
 
-/// One of the volume's slots for voters.
+/// A quorum slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u8);
 
 impl Slot {
-    /// All of them, in order.
+    /// All slots, in order.
     pub const ALL: [Slot; SLOTS] = [Slot(0), Slot(1), Slot(2), Slot(3), Slot(4), Slot(5), Slot(6)];
 
-    /// The slot of this number, if the volume has it.
+    /// The slot with this number, or `None` if it is out of range.
     #[must_use]
     pub const fn new(number: u8) -> Option<Slot> {
         if (number as usize) < SLOTS { Some(Slot(number)) } else { None }
     }
 
-    /// Its number, from 0.
+    /// The slot number, from 0.
     #[must_use]
     pub const fn number(self) -> u8 {
         self.0
     }
 
-    /// Its place in an array of all slots.
+    /// The slot's index in an array of all slots.
     #[must_use]
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 
-    /// Address of its block in the quorum area that starts at `base`.
+    /// Address of the slot's block in the quorum area that starts at `base`.
     #[must_use]
     pub const fn blkno(self, base: BlockNo) -> BlockNo {
         base.plus(self.0 as u64)
@@ -131,33 +126,33 @@ impl core::fmt::Display for Slot {
     }
 }
 
-/// One life of a voter: drawn at random when it is started.
+/// Identifies one run of a voter; generated randomly at startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Incarnation(pub [u8; 16]);
 
-/// A machine, across its reboots.
+/// Identifies a machine across reboots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct HostId(pub [u8; 16]);
 
-/// One boot of a machine.
+/// Identifies one boot of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct BootId(pub [u8; 16]);
 
-/// What a voter is doing.
+/// The published state of a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum State {
-    /// It runs, and has never been elected.
+    /// Running, and never elected.
     Idle = 0,
-    /// It claims its term, and may not act yet.
+    /// Claiming its term; may not act as leader yet.
     Claiming = 1,
-    /// It is elected in its term, and doesn't accept connections yet.
+    /// Elected, but not accepting connections yet.
     Elected = 2,
-    /// It leads, and accepts connections at its endpoint.
+    /// Leading, and accepting connections at its endpoint.
     Listening = 3,
-    /// It runs; its last term is over, and nothing of that term is in flight any more.
+    /// Running; its last term has ended, and no I/O of that term is in flight.
     Resigned = 4,
-    /// It was stopped, or has let go by itself, in good order. This was its last write.
+    /// Shut down cleanly, on request or on its own. This was its last write.
     Stopped = 5,
 }
 
@@ -174,8 +169,8 @@ impl State {
         })
     }
 
-    /// Whether a voter in this state acts as leader, or may do so without being seen to write first
-    /// what it became.
+    /// Whether a voter in this state acts as leader, or may start to before its next write is
+    /// visible.
     #[must_use]
     pub const fn is_active(self) -> bool {
         match self {
@@ -185,48 +180,49 @@ impl State {
     }
 }
 
-/// What a voter's block says, checked.
+/// The verified contents of a quorum block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ballot {
     /// The slot.
     pub slot: Slot,
-    /// Number of this write in the slot: 1 to [`SEQ_MAX`].
+    /// Sequence number of this write to the slot: 1 to [`SEQ_MAX`].
     pub seq: u64,
-    /// What the voter is doing.
+    /// The voter's state.
     pub state: State,
-    /// What the slot stands for: the term claimed, held, or last held; [`Term::NONE`] if it never
-    /// was elected and claims nothing.
+    /// The term claimed, held, or last held; [`Term::NONE`] if the slot was never elected and has
+    /// no claim.
     pub term: Term,
     /// The last term the slot was elected in.
     pub held: Term,
-    /// The latest round the voter has seen anywhere, its own included.
+    /// The highest round that the voter has seen, including its own.
     pub highest_round: u64,
-    /// Generation of the quorum configuration the voter goes by.
+    /// Generation of the quorum configuration that the voter uses.
     pub config_gen: u64,
-    /// The newest commit that the voter has seen confirmed by any leader, as roots rank: its root
-    /// was durable before this was written, so the newest root never ranks before it.
+    /// The highest-ranked commit that the voter has seen confirmed by any leader. Its root was
+    /// durable before this record was written, so the newest root never ranks lower.
     pub confirmed: (Term, CommitNo),
-    /// How long its lease runs from the submission of this write, in milliseconds.
+    /// Duration of the lease from the submission of this write, in milliseconds.
     pub lease_ms: u32,
-    /// Mounts that reach the voter, its own counted.
+    /// Number of mounts that can reach the voter, including its own.
     pub mounts: u32,
-    /// This life of the voter.
+    /// Identifies this run of the voter.
     pub incarnation: Incarnation,
-    /// Its host.
+    /// The voter's host.
     pub host: HostId,
-    /// The boot of its host.
+    /// The boot ID of the host.
     pub boot: BootId,
-    /// Where it listens. Present exactly in [`State::Listening`].
+    /// The listening endpoint. Present if and only if the state is [`State::Listening`].
     pub endpoint: Option<Endpoint>,
-    /// It stops as soon as another voter would lead in its place: nobody else's successor.
+    /// The voter will shut down as soon as another voter can take over, and is not a candidate to
+    /// succeed another leader.
     pub leaving: bool,
-    /// When the term it held last ended, every client that had been welcomed in that term or before
-    /// was gone from the records, and that was confirmed. Only in [`State::Stopped`].
+    /// When the term `held` ended, every client admitted in that term or earlier had been removed
+    /// from the records by a confirmed commit. Set only in [`State::Stopped`].
     pub vacant: bool,
 }
 
-/// The number of the write of a slot after this one. Who follows a forged greatest number begins
-/// again; no block says 0 but a blank one.
+/// The sequence number of the next write to a slot. After a forged [`SEQ_MAX`] it wraps to 1,
+/// because 0 is reserved for the blank block.
 #[must_use]
 pub const fn seq_after(seq: u64) -> u64 {
     if seq < SEQ_MAX { seq + 1 } else { 1 }
@@ -273,7 +269,7 @@ fn seal(record: &QuorumBlock, block: &mut Block, volume: &Volume, blkno: BlockNo
     block::seal(block, volume, Magic::Quorum, blkno, seq);
 }
 
-/// What the block just read from the slot says; `None` if no voter has used the slot yet.
+/// Parses the block just read from `slot`. Returns `None` if no voter has used the slot yet.
 pub fn parse(
     block: &Block,
     volume: &Volume,
@@ -329,13 +325,13 @@ fn parse_endpoint(record: &QuorumBlock) -> Option<Endpoint> {
     (at != Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 }).then_some(at)
 }
 
-/// Checks that the fields of a ballot can stand beside each other.
+/// Checks that the fields of a ballot are in range and consistent with each other.
 fn check(ballot: &Ballot) -> Result<(), Corruption> {
     let of_slot = |term: Term| term == Term::NONE || term.slot() == ballot.slot.0;
     if !of_slot(ballot.term) || !of_slot(ballot.held) {
         return Err(Corruption::Mismatch);
     }
-    // Who reads of a term reads of its round in the same block.
+    // `highest_round` must cover the round of every term in the block.
     let (confirmed_term, _) = ballot.confirmed;
     if Slot::new(confirmed_term.slot()).is_none() {
         return Err(Corruption::Value);

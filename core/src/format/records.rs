@@ -1,30 +1,27 @@
-//! What stands in the server's trees: free space, the manifest, clients, what is lent to them, and
-//! space that has to wait.
+//! The records of the server's btrees: free space, the manifest, clients, loans, and space that
+//! cannot be reused yet.
 //!
 //! | tree | key | value | one entry is |
 //! |---|---|---|---|
 //! | free by block | [`BlockKey`] | [`Length`] | a free extent |
 //! | free by length | [`LengthKey`] | none | the same extent |
 //! | manifest | [`ManifestKey`] | [`ManifestEntry`] | a run |
-//! | clients | [`ClientKey`] | [`ClientRecord`], or an answer's payload | a client, or what it was last answered |
+//! | clients | [`ClientKey`] | [`ClientRecord`], or a reply | a client, or its last reply |
 //! | loans | [`LoanKey`] | a list | extents of one pool lent to a client |
 //! | open sequence numbers | [`OpenSeqKey`] | [`OpenSeq`] | a client's open transaction |
 //! | freed | [`FreedKey`] | a list | extents freed by a commit |
-//! | quarantine | [`QuarantineKey`] | a list | extents somebody may still write |
+//! | quarantine | [`QuarantineKey`] | a list | extents that an unfenced node may still write |
 //!
 //! # Invariants
 //!
-//! * Keys are big-endian, so that comparing their bytes compares their fields in order.
-//! * Free extents are keyed by their *last* block: a search from block b finds the extent that
-//!   holds b, or the next one.
-//! * All other extents stand in lists: 1 to [`LIST_MAX`] extents, ascending and disjoint. What
-//!   belongs together then costs one entry for many extents, however scattered they are, so that
-//!   recording it is bounded by how much it is and not by where it lies.
-//! * Every block of the volume from block 256 on is in exactly one place: a free extent, a freed
-//!   one, a loan, a quarantined extent, a reserve of the root, a btree node, a run, or a file's
-//!   extent.
-//!
-//! What this module deliberately doesn't know: how trees work.
+//! * Keys are big-endian, so a bytewise comparison compares their fields in order.
+//! * Free extents are keyed by their *last* block, so a search from block b finds the extent that
+//!   contains b, or the next one.
+//! * All other extents are stored in lists of 1 to [`LIST_MAX`] ascending, disjoint extents.
+//!   Related extents share an item however scattered they are, so the cost of recording them
+//!   depends on their number and not on their addresses.
+//! * Every block from block 256 on belongs to exactly one of: a free extent, a freed extent, a
+//!   loan, a quarantined extent, a reserve of the root, a btree node, a run, or a file extent.
 
 use super::btree::VALUE_BYTES_MAX;
 use super::extent::Extent;
@@ -40,67 +37,67 @@ use zerocopy::little_endian::{U16, U32, U64};
 record! {
     /// Key of a free extent by address.
     pub struct BlockKey [8] {
-        /// Its last block.
+        /// Last block.
         last: BigU64,
     }
 
     /// Key of a free extent by length.
     pub struct LengthKey [16] {
-        /// How many blocks it has.
+        /// Length in blocks.
         blocks: BigU64,
-        /// Its last block.
+        /// Last block.
         last: BigU64,
     }
 
-    /// How long an extent is whose last block stands in the key.
+    /// The length of an extent whose last block is stored in the key.
     pub struct Length [8] {
-        /// Blocks.
+        /// Length in blocks.
         count: U64,
     }
 
     /// Key of a run in the manifest.
     pub struct ManifestKey [36] {
-        /// 0 for what clients wrote; greater ones hold what was merged.
+        /// 0 for runs written by clients; higher levels hold compaction output.
         level: u8,
-        /// Its least key.
+        /// The run's smallest key.
         first: KeyBytes,
-        /// Which of two runs in level 0 is newer: the greater. Given by the server when it records
-        /// a run.
+        /// Orders the runs of level 0: a greater number is newer. Assigned by the server when it
+        /// records the run.
         order: BigU64,
     }
 
-    /// A run.
+    /// The description of a run in the manifest.
     pub struct ManifestEntry [248] {
-        /// Its number.
+        /// The run ID.
         run: U64,
-        /// Its first block.
+        /// First block.
         blkno: U64,
-        /// Items in it, tombstones included.
+        /// Number of items, including tombstones.
         items: U32,
-        /// How many of them are tombstones.
+        /// Number of tombstones.
         tombstones: U32,
-        /// Blocks of items.
+        /// Number of item blocks.
         item_blocks: U16,
-        /// Blocks of its index.
+        /// Number of index blocks.
         index_blocks: U16,
-        /// Blocks of its filter.
+        /// Number of filter blocks.
         filter_blocks: U16,
         /// Zero.
         reserved: U16,
-        /// Its least and greatest key in each zone: index, private, fs and lock. Both zero where it
-        /// has none.
+        /// The smallest and largest key in each zone: index, private, fs and lock. Both are zero if
+        /// the run has no keys in the zone.
         zones: [ZoneRange; 4],
     }
 
-    /// The keys of a run within a zone.
+    /// The key range of a run within one zone.
     pub struct ZoneRange [54] {
-        /// The least.
+        /// The smallest key.
         first: KeyBytes,
-        /// The greatest.
+        /// The largest key.
         last: KeyBytes,
     }
 
-    /// Key of what is known of a client.
+    /// Key of one of a client's records.
     pub struct ClientKey [9] {
         /// The client.
         client: BigU64,
@@ -108,56 +105,57 @@ record! {
         part: u8,
     }
 
-    /// A client that is mounted.
+    /// The persistent state of a client.
     pub struct ClientRecord [128] {
-        /// Drawn by the mount before its first greeting, so that a repeated one finds this record.
+        /// Generated by the client before its first greeting, so that a repeated greeting finds
+        /// this record.
         nonce: [u8; 16],
-        /// Name of the host, UTF-8, zero-padded: for people.
+        /// Host name for diagnostics: UTF-8, zero-padded.
         name: [u8; 48],
-        /// The host, the same after a reboot; 0 if that means nothing.
+        /// Host ID, stable across reboots; 0 if there is no reliable one.
         host_id: [u8; 16],
-        /// What the host calls its present boot: a client of an earlier one is gone.
+        /// The host's boot ID. A client from an earlier boot of the same host counts as fenced.
         boot_id: [u8; 16],
-        /// The transaction whose answer is kept; 0: none yet.
+        /// The transaction whose reply is stored; 0 if none yet.
         transaction: U64,
-        /// The loan request whose answer is kept; 0: none yet.
+        /// The loan request whose reply is stored; 0 if none yet.
         loan: U64,
         /// A [`ClientState`].
         state: u8,
-        /// Bit 0: mounted read-only. Bit 1: a voter. Bit 2: evicted, and what it may still write in
-        /// place is not waited for any more.
+        /// Bit 0: mounted read-only. Bit 1: a voter. Bit 2: evicted, and the wait for its in-place
+        /// writes has ended.
         flags: u8,
-        /// Blocks of its journal, which is its loan of [`Pool::Journal`]; 0: it has none, or that
-        /// was replayed.
+        /// Size in blocks of the client's journal, which is its [`Pool::Journal`] loan; 0 if it has
+        /// no journal or the journal was replayed.
         journal_blocks: U16,
         /// Zero.
         reserved: [u8; 4],
-        /// Entries of its journal up to this one are void: the volume has what they hold.
+        /// Journal entries up to this number are void: their changes are already committed.
         entries_void: U64,
     }
 
-    /// Key of a list of extents that are lent.
+    /// Key of a list of lent extents.
     pub struct LoanKey [11] {
-        /// To whom.
+        /// The client that holds the loan.
         client: BigU64,
-        /// What they are extents of: a [`Pool`].
+        /// The [`Pool`] that the extents belong to.
         pool: u8,
-        /// Counts the lists of this client and pool; for [`Pool::Compaction`] it is 0 or 1, of
-        /// which each has its list or none.
+        /// Index of the list for this client and pool. For [`Pool::Compaction`] it is 0 or 1, and
+        /// each of the two lists may be absent.
         part: BigU16,
     }
 
     /// Key of an open transaction.
     pub struct OpenSeqKey [16] {
-        /// Its number.
+        /// The transaction's sequence number.
         seq: BigU64,
-        /// Whose it is.
+        /// The client that owns it.
         client: BigU64,
     }
 
     /// An open transaction.
     pub struct OpenSeq [8] {
-        /// What its client has changed, and is not durable, bears this number or a later one.
+        /// A lower bound on the sequence numbers of the client's changes that are not yet durable.
         floor: U64,
     }
 
@@ -165,49 +163,49 @@ record! {
     pub struct FreedKey [12] {
         /// The commit that freed them.
         commit: BigU64,
-        /// Counts the lists of this commit.
+        /// Index of the list within this commit.
         part: BigU32,
     }
 
     /// Key of a list of quarantined extents.
     pub struct QuarantineKey [11] {
-        /// What kind of owner must be proven gone: an [`OwnerKind`].
+        /// The kind of owner that must be fenced first: an [`OwnerKind`].
         kind: u8,
-        /// Which one: a round, or a client.
+        /// The round or the client ID.
         owner: BigU64,
-        /// Counts the lists of this owner.
+        /// Index of the list for this owner.
         part: BigU16,
     }
 }
 
-/// Extents in a list at the most: as many as fit the value of a tree's item.
+/// Maximum number of extents in a list: as many as fit in a btree value.
 pub const LIST_MAX: usize = VALUE_BYTES_MAX / size_of::<Extent>();
 
-/// Which record of a client.
+/// Selects one of a client's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ClientPart {
     /// The [`ClientRecord`].
     Client = 0,
-    /// Payload of the answer to its last transaction.
+    /// Payload of the reply to the client's last transaction.
     TransactionAnswer = 1,
-    /// Payload of the answer to its last loan request.
+    /// Payload of the reply to the client's last loan request.
     LoanAnswer = 2,
 }
 
-/// How a client stands.
+/// The persistent lifecycle state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ClientState {
-    /// It is mounted.
+    /// Mounted.
     Mounted = 1,
-    /// It has said farewell; what it was lent is being taken back.
+    /// The client has sent its farewell; its loans are being reclaimed.
     Leaving = 2,
-    /// It was evicted; what it was lent is quarantined until it is proven gone.
+    /// Evicted; its loans are quarantined until it is fenced.
     Evicted = 3,
 }
 
-/// What can be lent.
+/// A kind of resource that the server lends to clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Pool {
@@ -217,15 +215,15 @@ pub enum Pool {
     Runs = 2,
     /// Inode numbers.
     Inodes = 3,
-    /// Run numbers.
+    /// Run IDs.
     RunIds = 4,
-    /// Blocks for what a compaction makes, a list for each.
+    /// Blocks for compaction output, one list per compaction.
     Compaction = 5,
-    /// Blocks of a mount's journal.
+    /// Blocks of a client's journal.
     Journal = 6,
 }
 
-/// Who must be proven gone before quarantined space can be used.
+/// The kind of node that must be fenced before quarantined space can be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum OwnerKind {
@@ -238,7 +236,7 @@ pub enum OwnerKind {
 macro_rules! parse_number {
     ($( $name:ident { $($variant:ident),* } )*) => { $(
         impl $name {
-            /// What this number stands for, if for anything.
+            /// Decodes the on-disk number.
             pub fn parse(number: u8) -> Result<$name, Corruption> {
                 $( if number == $name::$variant as u8 { return Ok($name::$variant); } )*
                 Err(Corruption::Value)
@@ -254,15 +252,15 @@ parse_number! {
     OwnerKind { Round, Client }
 }
 
-/// The extent whose last block is `last` and which has `count` blocks, if there is one in a volume
-/// of `blocks` blocks.
+/// Returns the extent of `count` blocks that ends at `last`, if it lies within a volume of `blocks`
+/// blocks.
 pub fn extent(last: BigU64, count: &Length, blocks: u64) -> Result<Extent, Corruption> {
     let start = last.get().checked_sub(count.count.get()).and_then(|before| before.checked_add(1));
     let extent = Extent::new(BlockNo(start.ok_or(Corruption::Bounds)?), count.count.get());
     if extent.is_inside(blocks) { Ok(extent) } else { Err(Corruption::Bounds) }
 }
 
-/// The extents of a list, if the value of an item is one.
+/// Parses and validates an item value as a list of extents.
 pub fn list(value: &[u8]) -> Result<&[Extent], Corruption> {
     let extents = <[Extent]>::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
     if extents.is_empty() || extents.len() > LIST_MAX {
@@ -278,7 +276,7 @@ pub fn list(value: &[u8]) -> Result<&[Extent], Corruption> {
 }
 
 impl Length {
-    /// This many.
+    /// A length of `count` blocks.
     #[must_use]
     pub fn new(count: u64) -> Length {
         Length { count: count.into() }
@@ -292,7 +290,7 @@ impl BlockKey {
         BlockKey::at(extent.last())
     }
 
-    /// Where a search begins for the extent that holds this block, or the next one.
+    /// The search key for the extent that contains this block, or the next one.
     #[must_use]
     pub fn at(blkno: BlockNo) -> BlockKey {
         BlockKey { last: blkno.0.into() }
@@ -306,7 +304,7 @@ impl LengthKey {
         LengthKey { blocks: extent.len().into(), last: extent.last().0.into() }
     }
 
-    /// Where a search begins for the shortest extent of at least this length.
+    /// The search key for the shortest extent of at least this length.
     #[must_use]
     pub fn at_least(blocks: u64) -> LengthKey {
         LengthKey { blocks: blocks.into(), last: 0.into() }
@@ -327,10 +325,11 @@ impl ClientKey {
 }
 
 impl ClientRecord {
-    /// In `flags`: what an evicted client may still write in place is not waited for any more.
+    /// In `flags`: the wait for an evicted client's in-place writes has ended.
     pub const GHOST_OVER: u8 = 4;
 
-    /// Whether it has a journal, which is replayed before anything is taken from it.
+    /// Whether the client has a journal, which must be replayed before its locks or loans are
+    /// reclaimed.
     #[must_use]
     pub fn has_journal(&self) -> bool {
         self.journal_blocks.get() > 0
@@ -338,26 +337,26 @@ impl ClientRecord {
 }
 
 impl ManifestEntry {
-    /// Blocks of the run.
+    /// Total size of the run, in blocks.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         let parts = [self.item_blocks, self.index_blocks, self.filter_blocks];
         parts.iter().map(|part| u64::from(part.get())).sum()
     }
 
-    /// Where the run stands.
+    /// The run's location on the device.
     #[must_use]
     pub fn extent(&self) -> Extent {
         Extent::new(BlockNo(self.blkno.get()), self.blocks())
     }
 
-    /// The run's number.
+    /// The run ID.
     #[must_use]
     pub fn run(&self) -> RunId {
         self.run.into()
     }
 
-    /// The run's least and greatest key of all zones.
+    /// The run's smallest and largest key over all zones.
     #[must_use]
     pub fn range(&self) -> Option<(KeyBytes, KeyBytes)> {
         let mut used = self.zones.iter().filter(|zone| !zone.is_empty());
@@ -365,7 +364,7 @@ impl ManifestEntry {
         Some((first.first, used.next_back().unwrap_or(first).last))
     }
 
-    /// Checks that this can be a run of a volume of `blocks` blocks.
+    /// Checks that the entry describes a valid run in a volume of `blocks` blocks.
     pub fn check(&self, blocks: u64) -> Result<(), Corruption> {
         let items = usize::from(self.item_blocks.get());
         if self.reserved.get() != 0 {
@@ -403,14 +402,14 @@ impl ZoneRange {
     /// No keys.
     pub const EMPTY: ZoneRange = ZoneRange { first: KeyBytes::ZERO, last: KeyBytes::ZERO };
 
-    /// Whether there are no keys in it.
+    /// Whether the range has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        // Most aren't, and show it in the first byte.
+        // Fast path: most ranges are not empty, and the first byte shows it.
         self.first.zone == 0 && *self == ZoneRange::EMPTY
     }
 
-    /// Widens the range so that it has this key, which is greater than all in it.
+    /// Extends the range to `key`, which must be greater than all keys in it.
     pub fn append(&mut self, key: &KeyBytes) {
         if self.is_empty() {
             self.first = *key;
@@ -445,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extent_survives_its_keys() {
+    fn extent_round_trips_through_its_keys() {
         let here = Extent::new(BlockNo(256), 300);
         let key = LengthKey::of(&here);
         assert_eq!(key.extent(BLOCKS), Ok(here));
@@ -472,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_a_run_is_one() {
+    fn invalid_manifest_entries_are_rejected() {
         let altered = |change: fn(&mut ManifestEntry)| {
             let mut entry = run();
             change(&mut entry);

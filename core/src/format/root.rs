@@ -1,15 +1,15 @@
-//! The root: one block from which everything that changes is reached, written last by each commit.
+//! The root block, from which all mutable state is reachable. Each commit writes it last.
 //!
 //! # Invariants
 //!
-//! * Round r of the election writes only pair `r mod 32` of the ring, the two blocks in turn by
-//!   commit number. Readers take the valid root with the highest (term, commit) of all 64, so a
-//!   late write of a deposed leader can neither win against a newer root nor destroy it.
-//! * A root names *before use* every block that may be written before the next root: the commit
-//!   reserve, for its own leader's next commit, and a takeover reserve for the first commit of each
-//!   of the next 31 rounds.
-//! * `free_blocks` is the sum of the extents in the free tree, and is changed nowhere but where
-//!   that tree is.
+//! * Election round r writes only pair `r mod 32` of the ring, alternating between the two blocks
+//!   by commit number. Readers use the valid root with the highest (term, commit) of all 64, so a
+//!   deposed leader's late write can neither outrank nor overwrite a newer root.
+//! * A root lists *in advance* every block that may be written before the next root: `reserve` for
+//!   its own leader's next commit, and `takeover` for the first commit of each of the next 31
+//!   rounds.
+//! * `free_blocks` is the total length of the extents in the free tree, and changes only together
+//!   with that tree.
 
 use super::block::{self, BlockHeader, Magic, Promise, Volume};
 use super::btree::{HEIGHT_MAX, TreeRoot};
@@ -21,13 +21,14 @@ use crate::record;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-/// Rounds for which a root names a takeover reserve: all that fit the ring besides its own.
+/// Number of rounds for which a root lists a takeover reserve: all rounds that fit in the ring
+/// besides its own.
 pub const TAKEOVER_ROUNDS: usize = 31;
-/// Blocks of a takeover reserve. `store::takeover` adds up what a first commit writes.
+/// Size of a takeover reserve, in blocks. `store::takeover` derives the needs of a first commit.
 pub const TAKEOVER_BLOCKS: u64 = 48;
-/// Extents in which the commit reserve can be.
+/// Maximum number of extents in the commit reserve.
 pub const RESERVE_EXTENTS: usize = 64;
-/// Levels of the log-structured tree: with a fanout of 8 the last is due 8^9 segments, 128 TiB.
+/// Number of LSM levels. With a fanout of 8, the target size of the last is 8^9 segments (128 TiB).
 pub const LEVELS: usize = 10;
 
 record! {
@@ -37,37 +38,37 @@ record! {
         header: BlockHeader,
         /// The term of the leader that wrote it.
         term: U64,
-        /// Number the next new client gets.
+        /// ID of the next new client.
         next_client: U64,
         /// Lowest inode number that was never lent.
         next_ino: U64,
-        /// Lowest transaction sequence number that was never given out.
+        /// Lowest transaction sequence number that was never assigned.
         next_seq: U64,
-        /// Lowest run number that was never given out.
+        /// Lowest run ID that was never assigned.
         next_run: U64,
-        /// Number the next compaction gets.
+        /// ID of the next compaction.
         next_job: U64,
         /// Blocks in the free tree.
         free_blocks: U64,
-        /// Where the next search for a segment's space begins.
+        /// The block at which the next search for segment space starts.
         cursor: U64,
         /// Free extents by address, see [`records`](super::records).
         free_by_block: TreeRoot,
-        /// The same by length.
+        /// Free extents by length.
         free_by_length: TreeRoot,
-        /// Which runs the log-structured tree is made of.
+        /// The runs of the LSM tree.
         manifest: TreeRoot,
         /// Mounted clients.
         clients: TreeRoot,
-        /// What is lent to them.
+        /// The clients' loans.
         loans: TreeRoot,
-        /// Their open transactions.
+        /// The clients' open transactions.
         open_seqs: TreeRoot,
-        /// Extents that were freed, and wait to be entered into the free tree.
+        /// Freed extents that have not yet been moved to the free tree.
         freed: TreeRoot,
-        /// Space that may still be written by somebody who is not proven gone.
+        /// Space that an unfenced node may still write.
         quarantine: TreeRoot,
-        /// Runs in each level.
+        /// Number of runs in each level.
         level_runs: [U64; LEVELS],
         /// Start of the takeover reserve of round `term.round + 1 + index`; 0: none.
         takeover: [U64; TAKEOVER_ROUNDS],
@@ -100,7 +101,7 @@ impl Root {
         Ok(root)
     }
 
-    /// Fills a block with the root of this commit, and says where it goes.
+    /// Seals the root of this commit into `block` and returns the address to write it to.
     pub fn seal(
         fields: &RootBlock,
         volume: &Volume,
@@ -113,7 +114,7 @@ impl Root {
         blkno
     }
 
-    /// The fields as they stand on the disk.
+    /// The raw on-disk fields.
     #[must_use]
     pub fn fields(&self) -> &RootBlock {
         &self.0
@@ -125,25 +126,25 @@ impl Root {
         self.0.term.into()
     }
 
-    /// The commit it completes.
+    /// The commit that this root completes.
     #[must_use]
     pub fn commit(&self) -> CommitNo {
         CommitNo(self.0.header.seq.get())
     }
 
-    /// What decides between two roots.
+    /// The key by which roots are compared: the highest is the newest.
     #[must_use]
     pub fn rank(&self) -> (Term, CommitNo) {
         (self.term(), self.commit())
     }
 
-    /// The number the next client gets.
+    /// ID of the next new client.
     #[must_use]
     pub fn next_client(&self) -> ClientId {
         self.0.next_client.into()
     }
 
-    /// The takeover reserve for this round, if the root names one.
+    /// The takeover reserve for this round, if the root lists one.
     #[must_use]
     pub fn takeover(&self, round: u64) -> Option<Extent> {
         let index = round.checked_sub(self.term().round() + 1)?;
@@ -160,7 +161,7 @@ impl Root {
 }
 
 impl RootBlock {
-    /// The root of a volume in which nothing is: what mkfs starts from.
+    /// The root of an empty volume, which mkfs starts from.
     #[must_use]
     pub fn empty() -> RootBlock {
         RootBlock::new_zeroed()
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_stands_in_its_rounds_pair() {
+    fn root_is_stored_in_the_pair_of_its_round() {
         let (block, blkno) = sealed();
         assert_eq!(blkno, ROOT_BLKNO.plus(2 * (70 % 32) + 1));
         let root = Root::open(&block, &VOLUME, blkno, BLOCKS).unwrap();
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_meaningless_field_is_refused() {
+    fn invalid_fields_are_rejected() {
         assert!(altered(|_| ()).is_ok());
         let far = Extent::new(BlockNo(BLOCKS - 2), 2);
         let overlapping = Extent::new(BlockNo(499), 2);

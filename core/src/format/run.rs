@@ -1,26 +1,23 @@
-//! A run: items in key order, written once into blocks that follow each other, and never changed.
+//! The format of a run: an immutable, contiguous sequence of blocks with items in key order.
 //!
 //! ```text
 //!   item blocks ...           index blocks ...           filter blocks ...
-//!   items in key order        first key of each          which (zone, first, ...) may be here
+//!   items in key order        first key of each          Bloom filter of (zone, first, ...)
 //!                             item block
 //! ```
 //!
-//! A run in level 0 is as small as what a transaction wrote; in the levels below runs are
-//! *segments* of at most [`SEGMENT_BLOCKS`]. The manifest says where a run stands and how many
-//! blocks of each kind it has, so a lookup reads one filter block, one index block and one item
-//! block.
+//! A level-0 run is only as large as the transaction that wrote it. Runs in deeper levels are
+//! *segments* of at most [`SEGMENT_BLOCKS`]. The manifest records a run's address and its number of
+//! blocks of each kind, so a lookup reads one filter block, one index block and one item block.
 //!
 //! # Invariants
 //!
-//! * Every block's `seq` is the run's number, and each holds its index in the run: a block of
-//!   another run, or another block of this one, is told from the one looked for.
-//! * Keys strictly ascend, in a block and from block to block. An item lies in one block.
+//! * In every block, `header.seq` is the run ID and `index` is the block's position in the run. A
+//!   block of another run, or another block of the same run, fails verification.
+//! * Keys strictly ascend within a block and across blocks. An item never spans blocks.
 //! * The key of index entry n is the first key of item block n.
-//! * A filter never denies what is there: for each item it holds the bits of
-//!   [`filter_hash`] of its key.
-//!
-//! What this module deliberately doesn't know: which runs there are, and what the items mean.
+//! * The Bloom filter has no false negatives: the bits for [`filter_hash`] of every item's key are
+//!   set.
 
 use super::block::{self, BlockHeader, Magic, Promise, Volume};
 use super::key::{Key, KeyBytes, Zone};
@@ -31,56 +28,56 @@ use siphasher::sip::SipHasher13;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Blocks of a segment: 1 MiB.
+/// Size of a segment in blocks (1 MiB).
 pub const SEGMENT_BLOCKS: u64 = 256;
-/// Longest value of an item.
+/// Maximum length of an item value.
 pub const VALUE_BYTES_MAX: usize = 512;
 
 record! {
     /// First bytes of every block of a run.
     pub struct RunHeader [40] {
-        /// `magic` is `ORri`, `ORrx` or `ORrf`, `seq` the run's number.
+        /// `magic` is `ORri`, `ORrx` or `ORrf`, `seq` the run ID.
         header: BlockHeader,
-        /// Which block of the run this is, counted from its start.
+        /// Position of this block within the run.
         index: U32,
-        /// Items of an item block, keys of an index block, 0 in a filter block.
+        /// Number of items in an item block or of keys in an index block; 0 in a filter block.
         count: U16,
         /// Zero.
         reserved: U16,
     }
 
-    /// What stands before the value of an item.
+    /// The header that precedes an item's value.
     pub struct RunItemHeader [29] {
         /// The item's key.
         key: KeyBytes,
-        /// Bytes of the value that follows; [`TOMBSTONE`]: there is none, the item is deleted.
+        /// Length of the value that follows, or [`TOMBSTONE`] for a deleted item, which has no
+        /// value.
         value_bytes: U16,
     }
 }
 
-/// Marks an item as deleted, in the place of its value's length.
+/// The value length that marks an item as deleted.
 pub const TOMBSTONE: u16 = u16::MAX;
 
-/// Bytes of an item block that items and their offsets share.
+/// Bytes of an item block available for items and their offsets.
 pub const ITEMS_BYTES: usize = BLOCK_BYTES - size_of::<RunHeader>();
-/// Keys of a full index block.
+/// Number of keys in a full index block.
 pub const INDEX_KEYS: usize = ITEMS_BYTES / size_of::<KeyBytes>();
-/// Bits of a filter block.
+/// Number of bits in a filter block.
 pub const FILTER_BITS: u32 = ITEMS_BYTES as u32 * 8;
-/// Bits of the filter an item sets.
+/// Number of filter bits that each item sets.
 pub const FILTER_PROBES: u32 = 6;
-/// Items for which one filter block is made: ten bits for each, one lookup in a hundred is sent to
-/// a run in vain.
+/// Number of items per filter block. Ten bits per item give a false positive rate of about 1%.
 pub const FILTER_ITEMS: u32 = FILTER_BITS / 10;
 
 const OFFSET_BYTES: usize = size_of::<U16>();
 
-/// What an item holds.
+/// The value of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// These bytes.
+    /// The bytes of a live item.
     Bytes(&'a [u8]),
-    /// Nothing: the item was deleted, and hides older ones of its key.
+    /// A deletion marker, which hides older items with the same key.
     Tombstone,
 }
 
@@ -100,7 +97,7 @@ impl Value<'_> {
     }
 }
 
-/// Bytes an item takes of [`ITEMS_BYTES`], its offset included.
+/// Bytes that an item occupies of [`ITEMS_BYTES`], including its offset.
 #[must_use]
 pub fn item_bytes(value: &Value<'_>) -> usize {
     size_of::<RunItemHeader>() + value.bytes().len() + OFFSET_BYTES
@@ -148,20 +145,20 @@ impl<'b> ItemsWriter<'b> {
         self.bytes_used += item_bytes(value);
     }
 
-    /// Gives the block back, with nothing in it that means anything.
+    /// Returns the block unsealed; its contents are unspecified.
     #[must_use]
     pub fn abandon(self) -> &'b mut Block {
         self.block
     }
 
-    /// Closes the block, which holds at least one item, and gives it back.
+    /// Seals and returns the block, which must hold at least one item.
     pub fn seal(self, volume: &Volume, at: &RunBlock) -> &'b mut Block {
         assert!(self.count > 0);
         seal_run(self.block, volume, Magic::RunItems, at, self.count)
     }
 }
 
-/// Where the offset of item `index` stands in the block.
+/// Position in the block at which the offset of item `index` is stored.
 fn offset_at(index: u16) -> usize {
     BLOCK_BYTES - (usize::from(index) + 1) * OFFSET_BYTES
 }
@@ -181,14 +178,14 @@ fn seal_run<'b>(
     block
 }
 
-/// Where a block of a run is expected, and as which.
+/// The address and expected identity of a block of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunBlock {
     /// Address of the block.
     pub blkno: BlockNo,
     /// The run.
     pub run: RunId,
-    /// Which of its blocks.
+    /// Position of the block within the run.
     pub index: u32,
 }
 
@@ -230,7 +227,7 @@ impl<'b> Items<'b> {
         let mut expected = size_of::<RunHeader>();
         let mut last: Option<&KeyBytes> = None;
         for index in 0..count {
-            // Items stand back to back in the order of their offsets, so none overlap.
+            // Items are packed back to back in offset order, so none overlap.
             let start = read_offset(block, index);
             let bytes = block.0.get(start..items_end).ok_or(Corruption::Bounds)?;
             let (header, rest) =
@@ -251,7 +248,7 @@ impl<'b> Items<'b> {
         Ok(Items { block, count })
     }
 
-    /// A block that [`open`](Self::open) has accepted, looked at once more.
+    /// Wraps a block that [`open`](Self::open) has already accepted, without checking it again.
     #[must_use]
     pub fn opened(block: &'b Block) -> Items<'b> {
         let (header, _) =
@@ -266,7 +263,7 @@ impl<'b> Items<'b> {
     }
 
     /// Item number `index`, below [`count`](Self::count).
-    // As a call it is a third of what merging an item costs.
+    // Without inlining, this call is a third of the cost of merging an item.
     #[inline(always)]
     #[must_use]
     pub fn get(&self, index: u16) -> (&'b KeyBytes, Value<'b>) {
@@ -280,7 +277,7 @@ impl<'b> Items<'b> {
         (&header.key, value)
     }
 
-    /// Number of the first item whose key is at least this one; `count` if there is none.
+    /// Index of the first item whose key is at least `key`, or `count` if there is none.
     #[must_use]
     pub fn position(&self, key: &KeyBytes) -> u16 {
         let (mut low, mut high) = (0, self.count);
@@ -332,7 +329,7 @@ impl<'b> IndexWriter<'b> {
         self.count += 1;
     }
 
-    /// Closes the block, which holds at least one key, and gives it back.
+    /// Seals and returns the block, which must hold at least one key.
     pub fn seal(self, volume: &Volume, at: &RunBlock) -> &'b mut Block {
         assert!(self.count > 0);
         seal_run(self.block, volume, Magic::RunIndex, at, self.count)
@@ -359,7 +356,7 @@ impl<'b> Index<'b> {
         Ok(index)
     }
 
-    /// A block that [`open`](Self::open) has accepted, looked at once more.
+    /// Wraps a block that [`open`](Self::open) has already accepted, without checking it again.
     #[must_use]
     pub fn opened(block: &'b Block) -> Index<'b> {
         let (header, rest) =
@@ -368,23 +365,23 @@ impl<'b> Index<'b> {
         Index { keys: keys.expect("keys have no alignment, their count was checked").0 }
     }
 
-    /// The first keys of the item blocks it stands for.
+    /// The first keys of the item blocks that this block indexes.
     #[must_use]
     pub fn keys(&self) -> &'b [KeyBytes] {
         self.keys
     }
 
-    /// Which of its item blocks holds the key, if any does: the last that doesn't begin behind it.
-    /// None: the key lies before all of them.
+    /// The index of the only item block that can contain `key`: the last one whose first key is not
+    /// greater. `None` if the key precedes all of them.
     #[must_use]
     pub fn child(&self, key: &KeyBytes) -> Option<usize> {
         self.keys.partition_point(|first| first <= key).checked_sub(1)
     }
 }
 
-/// What a filter knows of a key: what those who look for an item know of it before they have found
-/// it. For directory entries and extended attributes that is the owner, the kind and the name's
-/// hash; for all else zone and owner.
+/// The part of a key that the filter hashes, which is the part known before a lookup. For directory
+/// entries and extended attributes that is the zone, owner, kind and name hash; for all other
+/// items, the zone and owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FilterKey {
     zone: u8,
@@ -394,7 +391,7 @@ pub struct FilterKey {
 }
 
 impl FilterKey {
-    /// What it knows of this key.
+    /// Extracts the filtered part of `key`.
     #[must_use]
     pub fn of(key: &KeyBytes) -> FilterKey {
         let key = Key::from(*key);
@@ -402,7 +399,7 @@ impl FilterKey {
         FilterKey { zone: key.zone, kind, first: key.first, second }
     }
 
-    /// What chooses the filter's bits.
+    /// The hash that selects the filter block and its bits.
     #[must_use]
     pub fn hash(&self, secret: &[u8; 16]) -> u64 {
         let mut bytes = [0; 18];
@@ -414,13 +411,13 @@ impl FilterKey {
     }
 }
 
-/// The hash of what a filter knows of a key.
+/// Hashes the [`FilterKey`] of `key`.
 #[must_use]
 pub fn filter_hash(secret: &[u8; 16], key: &KeyBytes) -> u64 {
     FilterKey::of(key).hash(secret)
 }
 
-/// Whether who looks for this item knows a name, and not yet whether anything has it.
+/// Whether this item is looked up by a name that may not exist: a directory entry or an xattr.
 #[must_use]
 pub fn is_by_name(key: &Key) -> bool {
     key.zone == Zone::Fs as u8
@@ -428,8 +425,8 @@ pub fn is_by_name(key: &Key) -> bool {
             || key.kind == super::key::FsKind::Xattr as u8)
 }
 
-/// Which of `blocks` filter blocks has the bits of this hash. The other bits of the hash choose
-/// them.
+/// Selects which of `blocks` filter blocks holds the bits for `hash`. The hash's other bits select
+/// the bits within the block.
 #[must_use]
 pub fn filter_block(hash: u64, blocks: u32) -> u32 {
     ((u128::from(hash) * u128::from(blocks)) >> 64) as u32
@@ -439,7 +436,7 @@ pub fn filter_block(hash: u64, blocks: u32) -> u32 {
 /// 2006).
 fn filter_bits(hash: u64) -> impl Iterator<Item = usize> {
     let first = hash as u32;
-    // Odd, so that the probes differ; from bits that don't choose the block.
+    // Odd, so that the probes differ, and taken from bits that do not select the block.
     let step = (hash >> 24) as u32 | 1;
     (0..FILTER_PROBES).map(move |probe| {
         let mixed = first.wrapping_add(probe.wrapping_mul(step));
@@ -465,21 +462,21 @@ impl<'b> FilterWriter<'b> {
         }
     }
 
-    /// Adds all items of another block: where an item's bits are doesn't depend on how many blocks
-    /// there are.
+    /// Adds all items of another filter block. This works because an item's bit positions do not
+    /// depend on the number of blocks.
     pub fn absorb(&mut self, other: &FilterWriter<'_>) {
         let bits = size_of::<RunHeader>()..;
         let theirs = &other.0.0[bits.clone()];
         self.0.0[bits].iter_mut().zip(theirs).for_each(|(mine, theirs)| *mine |= theirs);
     }
 
-    /// Gives the block back, with nothing in it that means anything.
+    /// Returns the block unsealed; its contents are unspecified.
     #[must_use]
     pub fn abandon(self) -> &'b mut Block {
         self.0
     }
 
-    /// Closes the block, and gives it back.
+    /// Seals and returns the block.
     pub fn seal(self, volume: &Volume, at: &RunBlock) -> &'b mut Block {
         seal_run(self.0, volume, Magic::RunFilter, at, 0)
     }
@@ -502,13 +499,13 @@ impl<'b> Filter<'b> {
         }
     }
 
-    /// A block that [`open`](Self::open) has accepted, looked at once more.
+    /// Wraps a block that [`open`](Self::open) has already accepted, without checking it again.
     #[must_use]
     pub fn opened(block: &'b Block) -> Filter<'b> {
         Filter(block)
     }
 
-    /// Whether an item of this hash may be in the run. No means that there is none.
+    /// Whether the run may contain an item with this hash. `false` is definite.
     #[must_use]
     pub fn may_contain(&self, hash: u64) -> bool {
         filter_bits(hash)

@@ -1,15 +1,16 @@
-//! The super block: what a volume is, written by mkfs and by offline changes of its configuration.
+//! The super block: a volume's identity and configuration, written by mkfs and by offline
+//! reconfiguration.
 //!
 //! # Invariants
 //!
-//! * It stands at a fixed place and has a spare copy in the device's last block. A node reads the
-//!   first and works with nothing that doesn't verify; the spare is there for a repair.
-//! * It is the one block whose checksum isn't seeded, because it holds the seed.
-//! * Everything it says stands in its first 512 bytes, and the rest is zero: a write that is torn
-//!   at a sector leaves the old version or the new one.
-//! * Nothing that changes while the volume is in use stands here: that is the root's.
-//! * [`Unverified`] bytes become a [`Super`] only by [`verify`](Unverified::verify), which has
-//!   looked at every field.
+//! * It is at a fixed address and has a spare copy in the device's last block. A node reads the
+//!   primary copy and refuses to run unless it verifies; the spare is used for repair.
+//! * It is the only block whose checksum is not seeded, because it stores the seed.
+//! * All fields are in the first 512 bytes and the rest is zero, so a write torn at a sector
+//!   boundary leaves either the old or the new version.
+//! * It holds nothing that changes while the volume is in use; such state is in the root.
+//! * [`Unverified`] bytes become a [`Super`] only through [`verify`](Unverified::verify), which
+//!   checks every field.
 
 use super::block::{self, BlockHeader, Magic, Promise, Volume};
 use super::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, SUPER_BLKNO, spare_blkno};
@@ -23,33 +24,33 @@ use outrider_hal::Endpoint;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What stands behind the header of every Outrider super block, for tools that identify volumes:
-/// 64 KiB and 32 bytes into the device.
+/// The signature that follows the header of every Outrider super block, for tools that identify
+/// volumes. It is 64 KiB + 32 bytes into the device.
 pub const SIGNATURE: [u8; 16] = *b"Outrider volume\n";
 
-/// An incompatible feature: files have access control lists, which every mount goes by, and
-/// extended attributes of 64 KiB.
+/// Incompatible feature: access control lists, which every mount enforces, and extended attributes
+/// of 64 KiB.
 pub const INCOMPAT_ACLS: u64 = 1;
-/// An incompatible feature: mounts have journals, which hold what no root has yet.
+/// Incompatible feature: client journals, which hold changes that are not yet in any root.
 pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
-/// Incompatible features this code knows: a volume with any other can't be used.
+/// The supported incompatible features. A volume with any other cannot be used.
 pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS;
-/// Features this code must know to write: a volume with any other can be read only.
+/// The supported read-only-compatible features. A volume with any other can only be read.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
-/// The most mounts that a volume may have at one time.
+/// Upper bound on the number of simultaneous mounts of a volume.
 pub const CLIENTS_MAX: u32 = 4096;
-/// The shortest lease of a leader, in milliseconds: shorter than that, a node that is not scheduled
-/// for a moment loses it.
+/// The minimum leader lease, in milliseconds. With a shorter one, a brief scheduling delay would
+/// cost the leader its lease.
 pub const LEASE_MS_MIN: u32 = 100;
 
-/// The shortest time for which leaders with this lease may wait for a silent mount, both in
-/// milliseconds.
+/// The minimum recovery window (the time a leader waits for an unresponsive client) for this leader
+/// lease, both in milliseconds.
 ///
-/// A leader that was stopped, and whose clock was too, may renew the lease of a mount until it
-/// reads the claims again, for as long as that mount has not given up the connection. Its successor
-/// waits for long enough that this lease is over before it evicts the mount, whatever the drift of
-/// their clocks: inequality I8 of `docs/internals/proofs-leases.md`.
+/// A leader that was paused together with its clock may renew a client's lease until it next reads
+/// the claims, as long as that client keeps the connection open. Its successor must not evict the
+/// client before that lease has expired, allowing for clock drift. See inequality I8 in
+/// `docs/internals/proofs-leases.md`.
 #[must_use]
 pub const fn recovery_ms_min(lease_ms: u32) -> u32 {
     lease_ms.saturating_mul(2).saturating_add(9_000)
@@ -58,20 +59,19 @@ pub const fn recovery_ms_min(lease_ms: u32) -> u32 {
 record! {
     /// The super block.
     pub struct SuperBlock [4096] {
-        /// `magic` is `ORsb`, `fsid` the volume's number, `seq` the generation, and `crc` is not
-        /// seeded.
+        /// `magic` is `ORsb`, `fsid` the file system ID, `seq` the generation; `crc` is not seeded.
         header: BlockHeader,
         /// [`SIGNATURE`].
         signature: [u8; 16],
-        /// Identifies the volume to people and tools.
+        /// Identifies the volume to operators and tools.
         uuid: [u8; 16],
         /// UTF-8, zero-padded.
         label: [u8; 64],
-        /// Features old code may ignore.
+        /// Features that a program may ignore.
         compat: U64,
-        /// Features old code must know to write.
+        /// Features that a program must support to write to the volume.
         ro_compat: U64,
-        /// Features old code must know to use the volume at all.
+        /// Features that a program must support to use the volume at all.
         incompat: U64,
         /// Size of the volume in blocks, the spare super block included.
         blocks: U64,
@@ -79,11 +79,11 @@ record! {
         crc_seed: U32,
         /// Zero.
         reserved: U32,
-        /// Key of the hash of names: a secret.
+        /// Secret key for name hashing.
         name_key: [u8; 16],
-        /// Proves that a node may join: whoever can read the device knows it.
+        /// Authenticates nodes. Any host that can read the device knows it.
         cluster_key: [u8; 32],
-        /// What every leader must be able to carry.
+        /// The limits that every leader must support.
         limits: ClusterLimits,
         /// The voters, by slot.
         voters: [VoterSlot; SLOTS],
@@ -91,30 +91,31 @@ record! {
         reserved_end: [u8; 3680],
     }
 
-    /// Limits and times that bind all nodes of a volume.
+    /// Limits and timeouts that apply to all nodes of a volume.
     pub struct ClusterLimits [32] {
-        /// Mounts at one time.
+        /// Maximum number of simultaneous mounts.
         clients: U32,
-        /// Locks granted to one mount.
+        /// Maximum number of locks granted to one client.
         locks_per_client: U32,
-        /// Locks in the cluster.
+        /// Maximum number of locks in the cluster.
         locks: U32,
-        /// How long a leader's lease runs from when its renewal was sent, in milliseconds.
+        /// Duration of a leader's lease from the submission of its renewal, in milliseconds.
         lease_ms: U32,
-        /// How long a listening leader waits for a silent mount before it evicts it, in
-        /// milliseconds.
+        /// The recovery window: how long a listening leader waits for an unresponsive client before
+        /// evicting it, in milliseconds.
         recovery_ms: U32,
-        /// How long file ranges of an evicted mount stay locked without proof, in milliseconds.
+        /// How long an evicted client's file ranges stay locked unless it is fenced, in
+        /// milliseconds.
         io_lifetime_ms: U32,
         /// Zero.
         reserved: [u8; 8],
     }
 
-    /// A voter's place in the configuration.
+    /// The configuration of one quorum slot.
     pub struct VoterSlot [24] {
-        /// Where it listens when it leads: an IPv6 address, IPv4 ones mapped.
+        /// The IPv6 or IPv4-mapped address on which the voter listens when it leads.
         addr: [u8; 16],
-        /// The TCP port; 0: nobody has this slot, and the address is zero.
+        /// The TCP port. 0 if the slot is not configured, in which case `addr` is zero.
         port: U16,
         /// Zero.
         reserved: [u8; 6],
@@ -124,18 +125,18 @@ record! {
 const _: () = assert!(core::mem::offset_of!(SuperBlock, reserved_end) <= 512);
 
 impl ClusterLimits {
-    /// What mkfs writes unless told otherwise.
+    /// The default limits of mkfs.
     #[must_use]
     pub const fn standard() -> ClusterLimits {
         ClusterLimits::for_clients(64)
     }
 
-    /// The same for so many mounts at one time: 1024 locks for each, and for four that have as many
-    /// as one may have.
+    /// The default limits for `clients` simultaneous mounts. The cluster-wide lock limit is 1024
+    /// per client plus one `locks_per_client` (4096).
     ///
     /// # Panics
     ///
-    /// If there are more than [`CLIENTS_MAX`] of them.
+    /// If `clients` exceeds [`CLIENTS_MAX`].
     #[must_use]
     pub const fn for_clients(clients: u32) -> ClusterLimits {
         assert!(clients <= CLIENTS_MAX, "more mounts than a server can serve");
@@ -151,13 +152,13 @@ impl ClusterLimits {
         }
     }
 
-    /// How long a listening leader waits for a silent mount.
+    /// How long a listening leader waits for an unresponsive client.
     #[must_use]
     pub fn recovery(&self) -> Duration {
         Duration::from_millis(self.recovery_ms.get().into())
     }
 
-    /// Whether the times go together, as the proof of the lease needs them.
+    /// Whether the timeouts satisfy the constraints that the lease proof requires.
     #[must_use]
     pub fn times_fit(&self) -> bool {
         let (lease_ms, recovery_ms) = (self.lease_ms.get(), self.recovery_ms.get());
@@ -166,8 +167,8 @@ impl ClusterLimits {
             && self.io_lifetime_ms.get() > 0
     }
 
-    /// Whether these can be worked with: nothing is zero, what one mount may have is at most what
-    /// all may have, and times go together.
+    /// Whether the limits are valid: none is zero, `locks_per_client <= locks`, and the timeouts
+    /// are consistent.
     #[must_use]
     pub fn is_sane(&self) -> bool {
         (1..=CLIENTS_MAX).contains(&self.clients.get())
@@ -179,16 +180,16 @@ impl ClusterLimits {
 }
 
 impl VoterSlot {
-    /// A slot nobody has.
+    /// An unconfigured slot.
     pub const EMPTY: VoterSlot = VoterSlot { addr: [0; 16], port: U16::new(0), reserved: [0; 6] };
 
-    /// The slot of a voter that listens there.
+    /// A slot whose voter listens on `endpoint`.
     #[must_use]
     pub fn at(endpoint: Endpoint) -> VoterSlot {
         VoterSlot { addr: endpoint.addr.octets(), port: endpoint.port.into(), reserved: [0; 6] }
     }
 
-    /// Where the voter listens, if somebody has the slot.
+    /// The voter's endpoint, if the slot is configured.
     #[must_use]
     pub fn endpoint(&self) -> Option<Endpoint> {
         let addr = Ipv6Addr::from(self.addr);
@@ -211,14 +212,14 @@ impl VoterSlot {
 #[derive(Debug)]
 pub struct Unverified<'a>(&'a Block);
 
-/// Why bytes are not a super block this code can use.
+/// The reason why a block is not a usable super block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SuperError {
     /// There is no Outrider volume here.
     NoVolume,
-    /// There is one, and its super block is damaged.
+    /// The signature is present, but the super block is corrupt.
     Corrupt(Corruption),
-    /// It has incompatible features this code doesn't know.
+    /// The volume has unsupported incompatible features.
     UnknownFeatures(u64),
     /// The device has fewer blocks than the volume.
     Truncated {
@@ -227,19 +228,19 @@ pub enum SuperError {
         /// Blocks of the device.
         device: u64,
     },
-    /// Its times contradict each other: with them a mount could answer what is not true any more.
+    /// The timeouts are inconsistent; with them a client could return stale results.
     Times {
         /// A leader's lease, in milliseconds.
         lease_ms: u32,
         /// The recovery window, in milliseconds.
         recovery_ms: u32,
-        /// How long file ranges of an evicted mount stay locked, in milliseconds.
+        /// How long an evicted client's file ranges stay locked, in milliseconds.
         io_lifetime_ms: u32,
     },
 }
 
 impl<'a> Unverified<'a> {
-    /// Looks at a block as one.
+    /// Wraps a block for verification as a super block.
     #[must_use]
     pub fn new(block: &'a Block) -> Unverified<'a> {
         Unverified(block)
@@ -249,8 +250,8 @@ impl<'a> Unverified<'a> {
         SuperBlock::ref_from_bytes(&self.0.0).expect("a super block has the size of a block")
     }
 
-    /// Whether a volume ever stood here, judged by the signature alone: what mkfs asks before it
-    /// overwrites one, and what tells a damaged volume from none.
+    /// Whether the block has the super block signature. mkfs checks this before overwriting a
+    /// device, and it distinguishes a corrupt volume from no volume.
     #[must_use]
     pub fn has_signature(&self) -> bool {
         self.fields().signature == SIGNATURE
@@ -291,10 +292,10 @@ impl<'a> Unverified<'a> {
     }
 }
 
-/// What mkfs decides about a volume.
+/// The parameters of a new volume, chosen by mkfs.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// The volume's number: random, not 0.
+    /// The file system ID: random, not 0.
     pub fsid: u64,
     /// Random, or given by the operator.
     pub uuid: [u8; 16],
@@ -310,11 +311,11 @@ pub struct Identity {
     pub cluster_key: [u8; 32],
     /// The voters, by slot.
     pub voters: [Option<Endpoint>; SLOTS],
-    /// What binds all nodes.
+    /// The cluster-wide limits and timeouts.
     pub limits: ClusterLimits,
 }
 
-/// What is changed about a volume; what is [`None`] stays.
+/// A configuration change. Fields that are [`None`] keep their values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Changes {
     /// All voters, by slot.
@@ -325,16 +326,16 @@ pub struct Changes {
     pub lease_ms: Option<u32>,
     /// The recovery window, in milliseconds.
     pub recovery_ms: Option<u32>,
-    /// How long file ranges of an evicted mount stay locked without proof, in milliseconds.
+    /// How long an evicted client's file ranges stay locked unless it is fenced, in milliseconds.
     pub io_lifetime_ms: Option<u32>,
-    /// Files have access control lists from now on.
+    /// Enables access control lists.
     pub acls: bool,
-    /// Mounts have journals from now on.
+    /// Enables client journals.
     pub journals: bool,
 }
 
-/// Whether the block at the super block's place is that of the volume with this number, be it
-/// damaged. If not, the device holds something else.
+/// Whether the block read from the super block's address belongs to volume `fsid`, even if it is
+/// corrupt. If not, the device has been reused.
 #[must_use]
 pub fn is_super_of(block: &Block, fsid: u64) -> bool {
     block::header(block).fsid.get() == fsid
@@ -345,7 +346,7 @@ pub fn is_super_of(block: &Block, fsid: u64) -> bool {
 pub struct Super(SuperBlock);
 
 impl Super {
-    /// The super block of a new volume, or what about the identity is unusable.
+    /// Builds the super block of a new volume. Fails if `identity` is invalid.
     pub fn new(identity: &Identity) -> Result<Super, Corruption> {
         let fields = SuperBlock {
             header: BlockHeader {
@@ -374,8 +375,8 @@ impl Super {
         Ok(Super(fields))
     }
 
-    /// The super block of the same volume with these changes and this cluster key, as its next
-    /// generation, or what about it is unusable.
+    /// Builds the next generation of this super block, with `changes` and a new cluster key. Fails
+    /// if the result is invalid.
     pub fn changed(&self, changes: &Changes, cluster_key: [u8; 32]) -> Result<Super, Corruption> {
         let mut fields = SuperBlock { cluster_key, ..self.0 };
         let next = self.generation().checked_add(1).ok_or(Corruption::Value)?;
@@ -406,25 +407,25 @@ impl Super {
         block::seal(block, &volume, Magic::Super, blkno, self.generation());
     }
 
-    /// The fields as they stand on the disk.
+    /// The raw on-disk fields.
     #[must_use]
     pub fn fields(&self) -> &SuperBlock {
         &self.0
     }
 
-    /// The volume's number.
+    /// The file system ID.
     #[must_use]
     pub fn fsid(&self) -> u64 {
         self.0.header.fsid.get()
     }
 
-    /// Counts the changes of the configuration.
+    /// The generation, which increases with every configuration change.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.0.header.seq.get()
     }
 
-    /// What all of the volume's other blocks have in common.
+    /// The parameters for sealing and verifying the volume's other blocks.
     #[must_use]
     pub fn volume(&self) -> Volume {
         Volume { fsid: self.fsid(), crc_seed: self.0.crc_seed.get() }
@@ -436,7 +437,7 @@ impl Super {
         self.0.blocks.get()
     }
 
-    /// Where the voter of this slot listens, if somebody has it.
+    /// The endpoint of this slot's voter, if the slot is configured.
     #[must_use]
     pub fn voter(&self, slot: u8) -> Option<Endpoint> {
         self.0.voters.get(usize::from(slot))?.endpoint()
@@ -460,7 +461,7 @@ impl Super {
         self.0.ro_compat.get() & !RO_COMPAT_KNOWN == 0
     }
 
-    /// The volume's name, as far as the operator gave one.
+    /// The volume's label; empty if none was set.
     #[must_use]
     pub fn label(&self) -> &str {
         let label = &self.0.label;
@@ -534,7 +535,7 @@ pub(crate) mod tests {
         Unverified::new(block).verify(SUPER_BLKNO, BLOCKS)
     }
 
-    /// Changes a field and makes the checksum right again, as hostile or buggy code would.
+    /// Changes a field and recomputes the checksum, as malicious or buggy code would.
     fn altered(change: impl FnOnce(&mut SuperBlock)) -> Result<Super, SuperError> {
         let mut block = sealed();
         let fields = SuperBlock::mut_from_bytes(&mut block.0).unwrap();
@@ -545,7 +546,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_was_sealed_verifies() {
+    fn sealed_super_block_verifies() {
         let read = verify(&sealed()).unwrap();
         assert_eq!(read.fsid(), identity().fsid);
         assert_eq!(read.label(), "test");
@@ -560,7 +561,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn flipped_bit_is_detected() {
         for bit in 0..4096 * 8 {
             let mut block = sealed();
             block.0[bit / 8] ^= 1 << (bit % 8);
@@ -575,7 +576,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_meaningless_field_is_refused() {
+    fn invalid_fields_are_rejected() {
         let corrupt = |what| Err(SuperError::Corrupt(what));
         assert_eq!(verify(&Block::ZERO), Err(SuperError::NoVolume));
         assert_eq!(altered(|s| s.incompat = 2.into()), Err(SuperError::UnknownFeatures(2)));
@@ -600,7 +601,8 @@ pub(crate) mod tests {
         assert_eq!(verify(&misplaced), corrupt(Corruption::Misdirected));
     }
 
-    /// Whether a volume of these times is made, made by a change, and read. All three agree.
+    /// Whether these timeouts are accepted. Asserts that creation, reconfiguration and verification
+    /// agree.
     fn is_usable(lease_ms: u32, recovery_ms: u32, io_lifetime_ms: u32) -> bool {
         let mut new = identity();
         let limits = &mut new.limits;
@@ -626,7 +628,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn times_that_contradict_each_other_are_refused_wherever_they_stand() {
+    fn inconsistent_timeouts_are_rejected_everywhere() {
         for lease_ms in [LEASE_MS_MIN, 101, 1000, 40_000, LEASE_MS_MAX] {
             let least = recovery_ms_min(lease_ms);
             assert!(is_usable(lease_ms, least, 1));
@@ -642,7 +644,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_volume_of_the_last_generation_is_not_changed_any_more() {
+    fn generation_overflow_is_rejected() {
         let mut block = Block::ZERO;
         let mut last = Super::new(&identity()).unwrap();
         last.0.header.seq = u64::MAX.into();

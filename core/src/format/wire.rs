@@ -1,4 +1,4 @@
-//! What travels between nodes: records, the frames in them, and their payloads.
+//! The wire format: records, the frames in them, and their payloads.
 //!
 //! ```text
 //!   connection := record*            one direction of a byte stream
@@ -6,30 +6,30 @@
 //!   body       := greeting           the first two records of either side, see `greeting`
 //!               | frame              all later ones
 //!   frame      := FrameHeader payload
-//!   payload    := a request's or an answer's, see `message`
+//!   payload    := that of a request or a reply, see `message`
 //! ```
 //!
 //! # Invariants
 //!
-//! * A length is checked before anything is buffered for it, the checksum before anything is read
-//!   as a number, and every number that can be meaningless before it is used.
-//! * No message needs more than [`PAYLOAD_BYTES_MAX`], and each has a bound of its own.
-//! * Numbers of kinds and of error codes are never reused. What is sent is known to the receiver:
-//!   the greeting chose the version and the features, so an unknown kind is an error, not a guess.
-//!   Only error codes may be newer than their reader, which then sees [`ErrorCode::Unknown`].
+//! * A length is checked before any data is buffered for it, the checksum before any field is
+//!   interpreted, and every field that has invalid values before it is used.
+//! * No payload exceeds [`PAYLOAD_BYTES_MAX`], and each kind has its own bound.
+//! * Kind numbers and error codes are never reused. The greeting negotiates the version and
+//!   features, so a peer never sends a kind that the receiver does not support, and an unknown kind
+//!   is a protocol error. Only error codes may be newer than the receiver, which then sees
+//!   [`ErrorCode::Unknown`].
 //!
 //! # Versions and features
 //!
-//! | version | since it |
+//! | version | contents |
 //! |---|---|
 //! | 1 | everything described here |
 //!
-//! The first byte of a greeting's records, their order and the fields of [`greeting::Hello`] and
-//! [`greeting::Challenge`] up to the versions stay as they are in every later version, so that any
-//! two nodes can tell each other what they lack. A change of any other structure is a new version;
-//! an optional addition is a feature bit. No feature bit is defined yet.
-//!
-//! What this module deliberately doesn't know: sequence numbers' rules, and who sends what when.
+//! The first byte of each greeting record, the order of these records, and the fields of
+//! [`greeting::Hello`] and [`greeting::Challenge`] up to the versions are the same in all protocol
+//! versions, so any two nodes can report an incompatibility to each other. Changing any other
+//! structure requires a new version. An optional addition uses a feature bit; [`greeting`] defines
+//! the bits.
 
 pub mod greeting;
 pub mod message;
@@ -43,12 +43,12 @@ use crate::record;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-/// The newest protocol version this code speaks, and so far the only one.
+/// The newest supported protocol version, and so far the only one.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// Largest payload of a frame: that of a transaction with all its lists full.
+/// Maximum payload size of a frame: that of a transaction with all its lists full.
 ///
-/// | part | each | most | bytes |
+/// | part | bytes each | maximum count | bytes |
 /// |---|---|---|---|
 /// | fixed part | 32 | 1 | 32 |
 /// | runs | 256 | 8 | 2048 |
@@ -57,10 +57,10 @@ pub const PROTOCOL_VERSION: u16 = 1;
 /// | | | | **8192** |
 pub const PAYLOAD_BYTES_MAX: usize = 8192;
 
-/// Largest body of a record.
+/// Maximum size of a record body.
 pub const BODY_BYTES_MAX: usize = size_of::<FrameHeader>() + PAYLOAD_BYTES_MAX;
 
-/// Largest record.
+/// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = size_of::<RecordHeader>() + BODY_BYTES_MAX;
 
 /// First bytes of every record: `ORnw` in a hex dump.
@@ -81,77 +81,77 @@ record! {
 
     /// First bytes of every frame.
     pub struct FrameHeader [32] {
-        /// Number of this message, from 1, one more than that of the one sent before it in this
-        /// direction of the session; 0 in a frame that only acknowledges.
+        /// Sequence number of this message, consecutive from 1 in each direction of the session; 0
+        /// in an acknowledgement-only frame.
         seq: U64,
-        /// Every message received up to this number has its outcome recorded at the sender.
+        /// The sender has recorded the outcome of every received message up to this number.
         ack: U64,
-        /// Name of the request: counts up per sender, from 1, and is repeated by the answer. 0 in a
-        /// frame that only acknowledges.
+        /// Request ID, counted from 1 by each sender and echoed in the reply; 0 in an
+        /// acknowledgement-only frame.
         request: U64,
-        /// What is asked or answered: a [`Kind`]; 0 in a frame that only acknowledges.
+        /// The [`Kind`] of the request; 0 in an acknowledgement-only frame.
         kind: U16,
         /// [`FLAG_ANSWER`].
         flags: u8,
-        /// Why the request failed: an [`ErrorCode`]; 0 in requests, and in answers when it did not.
+        /// The [`ErrorCode`] of a failed request; 0 in requests and successful replies.
         error: u8,
         /// Zero.
         reserved: [u8; 4],
     }
 }
 
-/// In [`FrameHeader::flags`]: the frame answers a request.
+/// In [`FrameHeader::flags`]: the frame is a reply.
 pub const FLAG_ANSWER: u8 = 1;
 
-/// Why bytes are not what they should be. One variant for each check.
+/// A parse error, with one variant per check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Malformed {
-    /// There are fewer or more bytes than the structure and its counts ask for.
+    /// The length does not match the structure and its counts.
     Length,
     /// A count is above its bound.
     Count,
-    /// A reserved byte, or one that has no meaning here, is not zero.
+    /// A reserved or unused byte is not zero.
     Reserved,
-    /// A field holds a value that has no meaning.
+    /// A field has an invalid value.
     Value,
-    /// A number that names something is 0.
+    /// An identifier is 0.
     Zero,
-    /// A range is empty, reversed, or ends past the last number there is.
+    /// A range is empty, reversed, or overflows.
     Range,
-    /// A kind that does not exist, or that this side does not ask.
+    /// The kind is unknown, or this party does not send such requests.
     Kind,
 }
 
-/// A frame whose header has been checked; its payload has not been looked at.
+/// A frame with a verified header and an unparsed payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame<'b> {
-    /// Every message up to this number has its outcome recorded at the sender.
+    /// The sender has recorded the outcome of every message up to this number.
     pub ack: u64,
     /// The message, unless the frame only acknowledges.
     pub message: Option<Message<'b>>,
 }
 
-/// A message as it stands in a frame.
+/// A message within a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message<'b> {
-    /// Its number in this direction of the session; never 0.
+    /// Sequence number in this direction of the session; never 0.
     pub seq: u64,
-    /// Name of the request that it is or answers; never 0.
+    /// ID of the request that the message is or replies to; never 0.
     pub request: u64,
     /// Kind of that request.
     pub kind: Kind,
-    /// Whether it is a request or an answer.
+    /// Whether the message is a request or a reply.
     pub part: Part,
     /// At most [`PAYLOAD_BYTES_MAX`].
     pub payload: &'b [u8],
 }
 
-/// Which half of an exchange a message is.
+/// The role of a message in an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// A request.
     Request,
-    /// The answer to one, and why it failed, if it did.
+    /// A reply, with the error code if the request failed.
     Answer(Option<ErrorCode>),
 }
 
@@ -212,7 +212,7 @@ impl<'b> Frame<'b> {
 }
 
 impl FrameHeader {
-    /// A frame that acknowledges nothing.
+    /// A frame with no message and no acknowledgement.
     const IDLE: FrameHeader = FrameHeader {
         seq: U64::ZERO,
         ack: U64::ZERO,
@@ -224,14 +224,14 @@ impl FrameHeader {
     };
 }
 
-/// The structure at the start of `bytes`, and what follows it.
+/// Splits `bytes` into a leading structure and the rest.
 fn take<T: FromBytes + KnownLayout + Immutable + Unaligned>(
     bytes: &[u8],
 ) -> Result<(&T, &[u8]), Malformed> {
     T::ref_from_prefix(bytes).map_err(|_| Malformed::Length)
 }
 
-/// The structure that `bytes` are, no more and no less.
+/// Interprets `bytes` as a structure of exactly that size.
 fn whole<T: FromBytes + KnownLayout + Immutable + Unaligned>(
     bytes: &[u8],
 ) -> Result<&T, Malformed> {
@@ -243,7 +243,7 @@ fn reserved(bytes: &[u8]) -> Result<(), Malformed> {
     if bytes.iter().all(|&byte| byte == 0) { Ok(()) } else { Err(Malformed::Reserved) }
 }
 
-/// Checks that a number that names something does.
+/// Checks that an identifier is not 0.
 fn named(number: U64) -> Result<u64, Malformed> {
     if number.get() == 0 { Err(Malformed::Zero) } else { Ok(number.get()) }
 }

@@ -1,4 +1,4 @@
-//! Values of items: golden vectors, and what is refused.
+//! Tests of item values: golden vectors and invalid contents.
 
 extern crate std;
 
@@ -85,9 +85,9 @@ proptest! {
         prop_assert_eq!(extent.first().0 + extent.len - 1, extent.last.0);
     }
 
-    /// Whatever the bytes are: refused, or meant exactly as they stand.
+    /// Arbitrary bytes are either rejected or re-encoded identically.
     #[test]
-    fn nothing_is_accepted_that_would_not_be_written(
+    fn accepted_values_are_canonical(
         inode in inodes(), at in 0usize..144, byte: u8,
         last: u64, extent: [u8; 17],
         dirent in proptest::collection::vec(any::<u8>(), 0..300),
@@ -204,7 +204,7 @@ fn sample() -> Inode {
 }
 
 #[test]
-fn every_broken_value_has_its_name() {
+fn each_invalid_value_has_its_error() {
     let inode = |change: fn(&mut InodeRecord)| {
         let mut record = sample().emit();
         change(&mut record);
@@ -288,7 +288,7 @@ fn golden() {
     let golden = include_str!("golden.txt");
     assert_eq!(text, golden);
 
-    // And the other way, from the file's bytes alone.
+    // Decode the golden file's bytes as well.
     let read = |name: &str| -> Vec<u8> {
         let prefix = name.to_string() + " ";
         let hex = golden.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap();

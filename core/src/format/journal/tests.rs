@@ -1,4 +1,4 @@
-//! Which entries count, and bytes that are none.
+//! Tests of entry selection for replay and of invalid entries.
 
 extern crate std;
 
@@ -14,7 +14,7 @@ const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9 };
 const START: BlockNo = BlockNo(1000);
 const AUTHOR: Author = Author { client: ClientId(3), nonce: [5; 16] };
 
-/// An entry with as much as it may have.
+/// Builds an entry of maximum size.
 fn sealed(at: usize, (base, number): (u64, u64), author: &Author) -> Block {
     let mut run = ManifestEntry::new_zeroed();
     (run.run, run.blkno, run.items) = (1.into(), 1004.into(), 1.into());
@@ -43,32 +43,32 @@ fn numbers(blocks: &[Block; 4], void: u64) -> Vec<u64> {
 }
 
 #[test]
-fn of_each_transaction_the_newest_entry_counts_that_follows_what_is_recorded() {
+fn replay_follows_newest_entry_of_each_transaction() {
     let mut blocks = journal(&AUTHOR);
     assert_eq!(numbers(&blocks, 2), [6, 9]);
     assert_eq!(numbers(&blocks, 6), [9]);
     assert_eq!(numbers(&blocks, 9), []);
-    assert_eq!(numbers(&blocks, 1), [], "the volume has gone back to an older root");
+    assert_eq!(numbers(&blocks, 1), [], "the volume was rolled back to an older root");
     blocks[3].0[4000] ^= 1;
     assert_eq!(numbers(&blocks, 2), [6, 8]);
     blocks[0].0[4000] ^= 1;
-    assert_eq!(numbers(&blocks, 2), [5], "nothing is put on top of what is missing");
+    assert_eq!(numbers(&blocks, 2), [5], "an entry whose base is missing is not replayed");
 }
 
 #[test]
-fn entries_of_other_mounts_are_none() {
+fn entries_of_other_clients_are_ignored() {
     assert_eq!(numbers(&journal(&Author { client: ClientId(2), ..AUTHOR }), 2), []);
-    // A volume that has gone back to an older root gives a client's number out again.
-    let namesake = journal(&Author { nonce: [6; 16], ..AUTHOR });
-    assert_eq!(numbers(&namesake, 2), []);
+    // A volume that was rolled back to an older root reuses client IDs.
+    let same_id = journal(&Author { nonce: [6; 16], ..AUTHOR });
+    assert_eq!(numbers(&same_id, 2), []);
     activate(Some(Mutant::ForeignEntryTaken));
-    let taken = numbers(&namesake, 2);
+    let taken = numbers(&same_id, 2);
     activate(None);
     assert_eq!(taken, [6, 9]);
 }
 
 #[test]
-fn whatever_byte_is_changed_an_entry_keeps_its_bounds_or_is_refused() {
+fn modified_entry_is_rejected_or_within_bounds() {
     let good = sealed(0, (2, 6), &AUTHOR);
     for (at, byte) in (0..BLOCK_BYTES).flat_map(|at| [(at, 0), (at, 9), (at, 255)]) {
         let mut bytes = good.0;

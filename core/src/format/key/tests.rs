@@ -8,7 +8,7 @@ use std::string::{String, ToString};
 use zerocopy::FromBytes;
 
 fn keys() -> impl Strategy<Value = Key> {
-    // Mostly extremes, so that carries run far.
+    // Mostly extreme values, so that carries propagate across fields.
     let byte = prop_oneof![Just(0u8), Just(1), Just(u8::MAX), any::<u8>()];
     let word = prop_oneof![Just(0u64), Just(1), Just(u64::MAX), any::<u64>()];
     (byte.clone(), word.clone(), byte.clone(), word.clone(), word, byte).prop_map(
@@ -23,7 +23,7 @@ fn keys() -> impl Strategy<Value = Key> {
     )
 }
 
-/// The reference: one big-endian number of 27 bytes, incremented byte by byte.
+/// Reference implementation: increments a 27-byte big-endian number byte by byte.
 fn increment(mut bytes: [u8; 27]) -> Option<[u8; 27]> {
     for byte in bytes.iter_mut().rev() {
         *byte = byte.wrapping_add(1);
@@ -47,7 +47,7 @@ proptest! {
     }
 
     #[test]
-    fn next_counts_as_one_long_number(key in keys()) {
+    fn next_increments_like_a_big_endian_integer(key in keys()) {
         prop_assert_eq!(key.next().map(bytes), increment(bytes(key)));
         prop_assert_eq!(key.next().and_then(Key::prev), (key != Key::MAX).then_some(key));
         prop_assert_eq!(key.prev().and_then(Key::next), (key != Key::MIN).then_some(key));
@@ -59,7 +59,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_upsets_the_parser(text in "[0-9.+-]{0,40}") {
+    fn parser_handles_arbitrary_text(text in "[0-9.+-]{0,40}") {
         let parsed = text.parse::<Key>();
         prop_assert!(parsed.is_err() || text.split('.').count() == 6);
     }
@@ -88,7 +88,7 @@ proptest! {
 }
 
 #[test]
-fn crooked_texts_are_refused() {
+fn malformed_text_is_rejected() {
     assert_eq!("3.1.1.0.0.0".parse(), Ok(Key::inode(Ino(1))));
     for text in
         ["", "3", "3.1.1.0.0", "3.1.1.0.0.0.", "256.1.1.0.0.0", "3.+1.1.0.0.0", "3..1.0.0.0"]
@@ -98,7 +98,7 @@ fn crooked_texts_are_refused() {
 }
 
 #[test]
-fn keys_that_name_nothing_are_refused() {
+fn invalid_item_keys_are_rejected() {
     let wrong = [
         (Key::MIN, Corruption::Value),
         (Key::MAX, Corruption::Value),

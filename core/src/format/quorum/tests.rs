@@ -1,4 +1,4 @@
-//! Quorum blocks: golden vectors, and what is refused.
+//! Tests of quorum blocks: golden vectors and invalid contents.
 
 extern crate std;
 
@@ -92,7 +92,7 @@ fn golden_blocks_decode_and_encode() {
 }
 
 #[test]
-fn every_version_differs_from_every_other_in_its_first_sector_only() {
+fn versions_differ_only_in_first_sector() {
     let old = emitted(golden_ballot("listening").as_ref(), Slot(2));
     let new = emitted(golden_ballot("claiming").as_ref(), Slot(2));
     assert_eq!(QuorumBlock::FIELDS.iter().map(|field| field.bytes).sum::<usize>(), 512);
@@ -106,13 +106,13 @@ fn a_ballot_of_another_slot_or_volume_is_refused() {
     assert_eq!(parse(&block, &VOLUME, BASE, Slot(3)), Err(Corruption::Misdirected));
     let other = Volume { fsid: 1, ..VOLUME };
     assert_eq!(parse(&block, &other, BASE, Slot(2)), Err(Corruption::Volume));
-    // The right address, because the area starts elsewhere, and still not its slot.
+    // With a shifted base the address matches, but the slot number does not.
     assert_eq!(parse(&block, &VOLUME, BASE.plus(1), Slot(1)), Err(Corruption::Mismatch));
     assert_eq!(parse(&Block::ZERO, &VOLUME, BASE, Slot(2)), Err(Corruption::Checksum));
 }
 
 #[test]
-fn each_meaningless_field_has_its_refusal() {
+fn each_invalid_field_has_its_error() {
     let listening = golden_ballot("listening").unwrap();
     let claiming = golden_ballot("claiming").unwrap();
     let vacant = golden_ballot("vacant").unwrap();
@@ -155,7 +155,7 @@ fn each_meaningless_field_has_its_refusal() {
 }
 
 #[test]
-fn writes_are_counted_to_the_greatest_number_and_then_from_one() {
+fn write_sequence_wraps_to_one() {
     assert_eq!([0, 1, SEQ_MAX - 1].map(seq_after), [1, 2, SEQ_MAX]);
     assert_eq!(seq_after(SEQ_MAX), 1);
     let last = Ballot { seq: SEQ_MAX, ..golden_ballot("listening").unwrap() };
@@ -212,15 +212,14 @@ fn ballots() -> impl Strategy<Value = Ballot> {
 
 proptest! {
     #[test]
-    fn what_is_emitted_parses_to_the_same(ballot in ballots()) {
+    fn ballot_round_trips(ballot in ballots()) {
         let block = emitted(Some(&ballot), ballot.slot);
         prop_assert_eq!(parse(&block, &VOLUME, BASE, ballot.slot), Ok(Some(ballot)));
     }
 
-    /// Arbitrary bytes behind a good seal are refused or understood, and what is understood is
-    /// emitted as the same bytes again.
+    /// Arbitrary bytes with a valid checksum are either rejected or re-encoded identically.
     #[test]
-    fn sealed_nonsense_is_refused_or_means_exactly_itself(
+    fn sealed_bytes_are_rejected_or_canonical(
         ballot in ballots(),
         flips in proptest::collection::vec((32usize..160, any::<u8>()), 0..4),
     ) {

@@ -1,4 +1,4 @@
-//! Blocks of runs against a map, and with bytes that lie.
+//! Tests of run blocks against a model map and with corrupt contents.
 
 extern crate std;
 
@@ -24,7 +24,7 @@ fn value(stored: &Option<Vec<u8>>) -> Value<'_> {
     stored.as_deref().map_or(Value::Tombstone, Value::Bytes)
 }
 
-/// Fills a block with as much of the model as fits, and says how much that is.
+/// Fills a block with as many of the model's items as fit, and returns their number.
 fn fill(block: &mut Block, model: &Model) -> usize {
     let mut writer = ItemsWriter::new(block);
     let mut count = 0;
@@ -52,7 +52,7 @@ fn models() -> impl Strategy<Value = Model> {
     proptest::collection::btree_map(keys(), values, 1..200)
 }
 
-/// Makes the checksum right after a change, as a bug in a writer would.
+/// Recomputes the checksum after a change, to imitate a buggy writer.
 fn reseal(block: &mut Block) {
     let crc = crc32c_seeded(VOLUME.crc_seed, &block.0[4..]);
     block.0[..4].copy_from_slice(&crc.to_le_bytes());
@@ -80,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_with_a_right_checksum_make_an_item_block_lie(
+    fn resealed_item_block_is_rejected_or_well_formed(
         model in models(),
         changes in proptest::collection::vec((32usize..4096, any::<u8>()), 1..6),
     ) {
@@ -118,7 +118,7 @@ proptest! {
 }
 
 #[test]
-fn a_filter_never_denies_and_seldom_errs() {
+fn filter_has_no_false_negatives_and_few_false_positives() {
     let secret = [5; 16];
     let hash = |ino: u64| filter_hash(&secret, &KeyBytes::from(Key::inode(Ino(ino))));
     let mut blocks = [Block::ZERO, Block::ZERO, Block::ZERO];
@@ -149,7 +149,7 @@ fn entries_are_filtered_by_name_and_all_else_by_owner() {
 }
 
 #[test]
-fn another_block_of_a_run_is_not_taken_for_this_one() {
+fn block_with_wrong_run_index_or_kind_is_rejected() {
     let mut block = Block::ZERO;
     let mut writer = ItemsWriter::new(&mut block);
     writer.push(&KeyBytes::from(Key::inode(Ino(1))), &Value::Bytes(b"x"));

@@ -1,11 +1,11 @@
-//! Every error that one node can tell another.
+//! The error codes that nodes send to each other.
 
 use crate::error::Error;
 use core::fmt;
 
 macro_rules! codes {
     ($( $(#[$meta:meta])* $name:ident = $code:literal, $text:literal; )*) => {
-        /// Why a peer can't have what it asked for. The number is that on the wire.
+        /// The reason why a request failed. The discriminant is the wire value.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[repr(u8)]
         pub enum ErrorCode {
@@ -15,10 +15,10 @@ macro_rules! codes {
         }
 
         impl ErrorCode {
-            /// All that are sent.
+            /// All codes that can be sent.
             pub const ALL: &'static [ErrorCode] = &[ $( ErrorCode::$name, )* ];
 
-            /// The error of this number on the wire; 0 is none.
+            /// Decodes a wire value; 0 means no error.
             #[must_use]
             pub fn from_wire(raw: u8) -> Option<ErrorCode> {
                 match raw {
@@ -41,43 +41,43 @@ macro_rules! codes {
 }
 
 codes! {
-    /// It doesn't exist.
+    /// The object does not exist.
     NotFound = 1, "not found";
-    /// It exists already.
+    /// The object already exists.
     Exists = 2, "exists";
-    /// The volume has no space left for it.
+    /// The volume is out of space.
     NoSpace = 3, "no space left";
     /// The server's device failed.
     Io = 4, "the server's device failed";
-    /// A block on the device is not what it must be.
+    /// A block on the device is corrupt.
     Corrupt = 5, "the volume is corrupt";
-    /// The request contradicts itself, or what the server has recorded.
+    /// The request is inconsistent in itself or with the server's records.
     Invalid = 6, "invalid request";
-    /// Not now; the same request may succeed later.
+    /// The same request may succeed later.
     Busy = 7, "busy";
     /// The volume, or the session, is read-only.
     ReadOnly = 8, "read-only";
-    /// A bound that all nodes agree on would be exceeded.
+    /// A cluster-wide limit would be exceeded.
     TooMany = 9, "too many";
     /// The request or the greeting belongs to an older state than the one recorded.
     Stale = 10, "stale";
-    /// The client was evicted; it must come back as a new one.
+    /// The client was evicted and must reconnect as a new client.
     Evicted = 11, "evicted";
-    /// This node does not lead.
+    /// This node is not the leader.
     NotLeader = 12, "not the leader";
     /// The peer belongs to another volume.
     WrongVolume = 13, "another volume";
-    /// No protocol version is known to both.
+    /// The peers have no protocol version in common.
     BadVersion = 14, "no common protocol version";
-    /// A feature that one needs is unknown to the other.
+    /// One peer requires a feature that the other does not support.
     BadFeature = 15, "a needed feature is missing";
     /// The peer did not prove that it knows the volume's key.
     BadMac = 16, "the volume's key was not proved";
-    /// The client that this concerns is not known.
+    /// The request refers to an unknown client.
     NotConnected = 17, "not connected";
-    /// The server is stopping.
+    /// The server is shutting down.
     Stopping = 18, "the server is stopping";
-    /// What the client says it has written is not on the server's device.
+    /// The blocks that the client reports as written are not on the server's device.
     NotArrived = 19, "what was written is not on the server's device";
 }
 

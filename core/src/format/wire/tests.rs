@@ -1,4 +1,4 @@
-//! Every record and message against bytes in files, and against whatever else comes.
+//! Tests of every record and message against golden vectors and arbitrary input.
 
 extern crate std;
 
@@ -135,7 +135,7 @@ fn greeting() -> Greeting {
     }
 }
 
-/// All vectors as this code writes them.
+/// Encodes all vectors with the current code.
 fn written() -> BTreeMap<&'static str, Vec<u8>> {
     let mut vectors = BTreeMap::new();
     let extents = extents();
@@ -294,7 +294,7 @@ fn frames() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// What a vector's bytes mean, written again.
+/// Parses a vector and encodes it again.
 fn rewritten(name: &str, bytes: &[u8]) -> Result<Vec<u8>, Malformed> {
     let (what, which) = name.split_once(' ').unwrap();
     let named = which.split(' ').next().unwrap();
@@ -342,7 +342,7 @@ fn rewritten_greeting(which: &str, bytes: &[u8]) -> Result<Vec<u8>, Malformed> {
 }
 
 #[test]
-fn what_is_written_is_what_was_always_written() {
+fn encoding_matches_golden_vectors() {
     let (written, golden) = (written(), golden());
     let mut expected = String::new();
     for (name, bytes) in &written {
@@ -353,15 +353,15 @@ fn what_is_written_is_what_was_always_written() {
 }
 
 #[test]
-fn what_was_written_is_read_and_written_the_same() {
+fn golden_vectors_round_trip() {
     for (name, bytes) in golden() {
         assert_eq!(rewritten(name, &bytes), Ok(bytes), "{name}");
     }
 }
 
-/// Where a message stands in a buffer depends on what came before it, and on the peer.
+/// A message's alignment in a buffer depends on the preceding messages and on the peer.
 #[test]
-fn a_message_means_the_same_at_any_address() {
+fn parsing_is_independent_of_alignment() {
     for (name, bytes) in golden() {
         let mut words = vec![0u64; bytes.len() / 8 + 2];
         for at in 0..8 {
@@ -373,10 +373,10 @@ fn a_message_means_the_same_at_any_address() {
 }
 
 #[test]
-fn a_byte_too_few_or_too_many_is_noticed() {
+fn wrong_payload_length_is_rejected() {
     for (name, mut bytes) in golden() {
         bytes.push(0);
-        // The payload of a frame is not the frame's business.
+        // Frame parsing does not check the payload's length.
         if !name.starts_with("frame") {
             assert_eq!(rewritten(name, &bytes), Err(Malformed::Length), "{name}");
         }
@@ -463,7 +463,7 @@ fn counts_above_their_bounds_are_refused() {
 }
 
 #[test]
-fn meaningless_values_are_refused() {
+fn invalid_values_are_rejected() {
     let refused = |name: &str, at: usize, value: u8| {
         let mut bytes = golden()[name].clone();
         bytes[at] = value;
@@ -475,23 +475,23 @@ fn meaningless_values_are_refused() {
     assert_eq!(refused("request inuse", 16, 0), Malformed::Zero);
     assert_eq!(refused("request transaction", 0, 0), Malformed::Zero);
     assert_eq!(refused("request loan", 31, 1), Malformed::Reserved);
-    // A run without a number, outside of any volume, with bytes that mean nothing, and with a zone
-    // that isn't one.
+    // A run with ID 0, beyond the maximum volume size, with nonzero reserved bytes, and with an
+    // invalid zone.
     assert_eq!(refused("request transaction", 32, 0), Malformed::Value);
     assert_eq!(refused("request transaction", 32 + 15, 1), Malformed::Range);
     assert_eq!(refused("request transaction", 32 + 30, 1), Malformed::Reserved);
     assert_eq!(refused("request transaction", 32 + 32, 9), Malformed::Range);
     assert_eq!(refused("request transaction", 32 + 255, 1), Malformed::Reserved);
-    // An extent of nothing, and one of no pool.
+    // An empty extent, and an extent of an unknown pool.
     assert_eq!(refused("request loan", 32 + 8, 0), Malformed::Range);
     assert_eq!(refused("request loan", 32 + 12, 9), Malformed::Value);
-    // An extent past the last number.
+    // An extent whose end overflows.
     assert_eq!(refused("request loan", 64 + 8, 2), Malformed::Range);
     assert_eq!(refused("request locktell grant", 38 + 24, 0), Malformed::Value);
     assert_eq!(refused("answer recover", 2, 1), Malformed::Reserved);
     assert_eq!(refused("answer statfs", 12, 1), Malformed::Range);
-    // Nothing is merged without a number, into no level, under a flag that isn't one, or into an
-    // extent for no run, or of nothing; and space for that is no pool to be told of.
+    // A compaction with ID 0, an invalid level, an unknown flag, or an output extent that is empty
+    // or has run ID 0. The compaction pool is not valid in a loan request.
     assert_eq!(refused("request compact", 0, 0), Malformed::Zero);
     assert_eq!(refused("request compact", 8, 99), Malformed::Value);
     assert_eq!(refused("request compact", 9, 4), Malformed::Value);
@@ -511,13 +511,13 @@ fn meaningless_values_are_refused() {
 }
 
 #[test]
-fn frames_that_contradict_themselves_are_refused() {
+fn inconsistent_frames_are_rejected() {
     let refused = |name: &str, at: usize, value: u8| {
         let mut bytes = golden()[name].clone();
         bytes[at] = value;
         Frame::parse(&bytes).expect_err(name)
     };
-    // A message without a number, a request without a name, with an error, of an unknown kind.
+    // Sequence number 0, request ID 0, a request with an error code, an unknown kind.
     assert_eq!(refused("frame request", 0, 0), Malformed::Zero);
     assert_eq!(refused("frame request", 16, 0), Malformed::Zero);
     assert_eq!(refused("frame request", 27, 3), Malformed::Value);
@@ -525,7 +525,7 @@ fn frames_that_contradict_themselves_are_refused() {
     assert_eq!(refused("frame request", 24, 0), Malformed::Kind);
     assert_eq!(refused("frame request", 26, 2), Malformed::Value);
     assert_eq!(refused("frame request", 28, 1), Malformed::Reserved);
-    // An acknowledgement that is more than one.
+    // An acknowledgement-only frame with other fields set.
     for at in [16, 24, 26, 27] {
         assert_eq!(refused("frame idle", at, 1), Malformed::Zero);
     }
@@ -581,8 +581,8 @@ fn fields_leave_no_gaps() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 5000, ..ProptestConfig::default() })]
 
-    /// Whatever bytes come: they are refused, or mean what is written as the same bytes. Nothing
-    /// is read past, and nothing has two spellings.
+    /// Arbitrary bytes are either rejected or re-encoded identically: parsing stays in bounds, and
+    /// every message has a single encoding.
     #[test]
     fn bytes_are_refused_or_canonical(
         which in any::<prop::sample::Index>(),
@@ -628,7 +628,7 @@ proptest! {
 }
 
 #[test]
-fn a_set_of_inodes_is_about_its_question() {
+fn inode_set_is_relative_to_its_query() {
     for count in 1..=INOS_MAX {
         let inos = vec![U64::new(7); count];
         let inos = Inos::new(&inos).unwrap();

@@ -1,6 +1,6 @@
-//! What people call a mount: its host's name, where it is mounted, and what that host's clock says.
+//! Client information for status reports: host name, mount point and wall clock.
 //!
-//! What this file deliberately doesn't know: who asks for it. Nothing is decided by it.
+//! It is only displayed; no decision depends on it.
 
 use super::super::{Malformed, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -10,24 +10,25 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
 record! {
-    /// What people call a mount. Texts end with the first zero, or with their field.
+    /// Client information for status reports. Each string ends at its first NUL or at the end of
+    /// its field.
     pub struct Card [256] {
-        /// Whose it is; zero in what a mount says of itself.
+        /// The client ID; zero when a client sends its own information.
         client: U64,
-        /// What its host's clock says: milliseconds since 1970, in UTC; zero if it has none.
+        /// The host's wall clock in milliseconds since the Unix epoch; zero if it has none.
         clock_ms: U64,
-        /// The name of its host.
+        /// The host name.
         host: [u8; 64],
-        /// Where it is mounted there: the end of it, if it is longer.
+        /// The mount point. If the path is too long, its tail is kept.
         at: [u8; 176],
     }
 }
 
-/// Cards in a [`CardList`] at the most.
+/// Maximum number of entries in a [`CardList`].
 pub const CARDS_MAX: usize = 16;
 
 impl Card {
-    /// A card of a mount's own.
+    /// Builds the information that a client sends about itself.
     #[must_use]
     pub fn new(host: &[u8], at: &[u8], clock_ms: u64) -> Card {
         let mut card =
@@ -39,7 +40,7 @@ impl Card {
         card
     }
 
-    /// The same after so long: its clock has gone on.
+    /// Returns a copy with the clock advanced by `since`.
     #[must_use]
     pub fn after(&self, since: Duration) -> Card {
         let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -50,13 +51,13 @@ impl Card {
         Card { clock_ms: clock_ms.into(), ..*self }
     }
 
-    /// The name of the host, as it was given.
+    /// The host name as the client sent it.
     #[must_use]
     pub fn host(&self) -> &[u8] {
         text(&self.host)
     }
 
-    /// Where the mount is.
+    /// The mount point.
     #[must_use]
     pub fn at(&self) -> &[u8] {
         text(&self.at)
@@ -84,19 +85,19 @@ impl Content<'_> for Card {
     }
 }
 
-/// Cards, in the order of their clients' numbers.
+/// A list of client information, ordered by client ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CardList<'p>(&'p [Card]);
 
 impl<'p> CardList<'p> {
-    /// A list of these; [`None`] if they are too many, or not in order.
+    /// Returns [`None`] if the entries are too many or out of order.
     #[must_use]
     pub fn new(cards: &'p [Card]) -> Option<CardList<'p>> {
         let is_ordered = cards.is_sorted_by(|a, b| a.client.get() < b.client.get());
         (cards.len() <= CARDS_MAX && is_ordered).then_some(CardList(cards))
     }
 
-    /// Them.
+    /// The entries.
     #[must_use]
     pub fn cards(&self) -> &'p [Card] {
         self.0
@@ -117,7 +118,7 @@ impl<'p> Content<'p> for CardList<'p> {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl Card {
     pub(in crate::format::wire) const SAMPLE: Card = Card {
@@ -133,7 +134,7 @@ mod tests {
     use super::Card;
 
     #[test]
-    fn what_is_too_long_is_cut_where_it_says_least() {
+    fn long_host_name_keeps_head_and_long_path_keeps_tail() {
         let (host, at) = ([b'h'; 100], [&b"/first"[..], &[b'a'; 170], b"/last"].concat());
         let card = Card::new(&host, &at, 1);
         assert_eq!(card.host(), &host[..64]);

@@ -1,6 +1,4 @@
-//! Payloads about compaction: runs that the server has a client merge.
-//!
-//! What this file deliberately doesn't know: which runs are merged, and how.
+//! Payloads for remote compaction, in which a client merges runs for the server.
 
 use super::super::{ErrorCode, Malformed, named, reserved, take, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -13,100 +11,100 @@ use crate::format::{BlockNo, RunId};
 use crate::record;
 use zerocopy::little_endian::{U16, U32, U64};
 
-/// Most runs of one level that are merged together.
+/// Maximum number of input runs from the source level.
 pub const COMPACT_UPPERS_MAX: usize = 24;
-/// Most runs of the level below.
+/// Maximum number of input runs from the target level.
 pub const COMPACT_LOWERS_MAX: usize = 8;
-/// Most runs that are merged together.
+/// Maximum total number of input runs.
 pub const COMPACT_INPUTS_MAX: usize = 24;
-/// Most runs that are merged, and extents for new ones, together.
+/// Maximum combined number of input runs and output extents.
 pub const COMPACT_CHANGE_MAX: usize = 30;
-/// Most runs that are made, for at least one is merged.
+/// Maximum number of output runs, given that there is at least one input.
 pub const OUTPUTS_MAX: usize = COMPACT_CHANGE_MAX - 1;
-/// Most compactions that a client is asked for at a time.
+/// Maximum number of concurrent compactions per client.
 pub const AT_ONCE_MAX: u8 = 2;
 
-/// In [`CompactRecord::flags`]: no level below the target has older items, so tombstones are left
-/// out.
+/// In [`CompactRecord::flags`]: no level below the target has older items, so tombstones are
+/// dropped.
 pub const COMPACT_DROP_TOMBSTONES: u8 = 1;
-/// In [`CompactRecord::flags`]: `tail_after` means something.
+/// In [`CompactRecord::flags`]: `tail_after` is valid.
 pub const COMPACT_TAIL: u8 = 2;
 
 record! {
-    /// Stands before the runs that are to be merged, newer levels first, and the extents for those
-    /// that are made of them.
+    /// The header of a compaction request. The input runs follow, newer levels first, and then the
+    /// output extents.
     pub struct CompactRecord [48] {
-        /// Number of the compaction. No other has had it.
+        /// The compaction ID. Never reused.
         id: U64,
-        /// The level to merge into. The runs on top are of the level above it, or, if it is 0, of
-        /// level 0 too.
+        /// The target level. The upper runs come from the level above it, or from level 0 if the
+        /// target is 0.
         target: u8,
         /// [`COMPACT_DROP_TOMBSTONES`], [`COMPACT_TAIL`].
         flags: u8,
-        /// Runs on top.
+        /// Number of upper runs, from the source level.
         uppers: U16,
-        /// Runs of the target level.
+        /// Number of lower runs, from the target level.
         lowers: U16,
-        /// Extents for new runs.
+        /// Number of output extents.
         spaces: U16,
-        /// Keys behind this one stay in the level they come from; zero without [`COMPACT_TAIL`].
+        /// Keys after this one stay in their source level; zero without [`COMPACT_TAIL`].
         tail_after: KeyBytes,
         /// Zero.
         reserved: [u8; 5],
     }
 
-    /// A run that is to be merged.
+    /// An input run.
     pub struct CompactRunRecord [256] {
-        /// Its order number: of two runs of level 0 the greater is newer.
+        /// The run's order number: in level 0, a greater number is newer.
         order: U64,
-        /// What the manifest says of it.
+        /// The run's manifest entry.
         entry: ManifestEntry,
     }
 
-    /// An extent for a run that is made.
+    /// An extent for an output run.
     pub struct CompactSpaceRecord [24] {
-        /// The run's number.
+        /// The run ID.
         run: U64,
         /// The extent's first block.
         start: U64,
-        /// How many blocks.
+        /// Length in blocks.
         count: U32,
         /// Zero.
         reserved: [u8; 4],
     }
 
-    /// Stands before the runs that were made, in the order of keys: first those of the target
-    /// level, then those that stay in the level above it.
+    /// The header of a compaction result. The output runs follow in key order: first those of the
+    /// target level, then those that stay in the level above.
     pub struct CompactedRecord [16] {
-        /// Number of the compaction.
+        /// The compaction ID.
         id: U64,
-        /// Runs made.
+        /// Number of output runs.
         runs: U16,
-        /// Why there are none: an [`ErrorCode`], or 0.
+        /// An [`ErrorCode`] if the compaction failed, otherwise 0.
         error: u8,
         /// Zero.
         reserved: [u8; 5],
     }
 
-    /// A client has nothing of an earlier compaction under way.
+    /// Announces that no earlier compaction is still running on the client.
     pub struct CompactReadyRecord [8] {
-        /// How many compactions it can be asked for at a time: 0 to 2.
+        /// Number of concurrent compactions that the client accepts: 0 to 2.
         at_once: u8,
         /// Zero.
         reserved: [u8; 7],
     }
 }
 
-/// What a client is asked to merge.
+/// A compaction request to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compact<'p> {
-    /// Number of the compaction.
+    /// The compaction ID.
     pub id: u64,
     /// The level to merge into.
     pub target: u8,
-    /// Tombstones are left out.
+    /// Whether to drop tombstones.
     pub drop_tombstones: bool,
-    /// Keys behind this one stay in the level they come from.
+    /// Keys after this one stay in their source level.
     pub tail_after: Option<KeyBytes>,
     uppers: &'p [CompactRunRecord],
     lowers: &'p [CompactRunRecord],
@@ -114,7 +112,7 @@ pub struct Compact<'p> {
 }
 
 impl CompactRunRecord {
-    /// This run, as it travels.
+    /// Builds the wire form of an input run.
     #[must_use]
     pub fn new(order: u64, entry: &ManifestEntry) -> CompactRunRecord {
         CompactRunRecord { order: order.into(), entry: *entry }
@@ -122,7 +120,7 @@ impl CompactRunRecord {
 }
 
 impl CompactSpaceRecord {
-    /// Space for a run of this number: at most a segment.
+    /// Builds the wire form of the output extent for `run`, which is at most one segment.
     #[must_use]
     pub fn new(run: RunId, extent: Extent) -> CompactSpaceRecord {
         CompactSpaceRecord {
@@ -141,7 +139,7 @@ impl CompactSpaceRecord {
 }
 
 impl<'p> Compact<'p> {
-    /// With these runs and extents, if they are within their bounds and each is in order.
+    /// Adds input runs and output extents to `fixed`, checking their counts and each record.
     pub fn new(
         fixed: Compact<'static>,
         uppers: &'p [CompactRunRecord],
@@ -169,7 +167,7 @@ impl<'p> Compact<'p> {
         Ok(Compact { id, target, drop_tombstones, tail_after, uppers, lowers, spaces })
     }
 
-    /// Without runs and extents: for [`new`](Self::new).
+    /// Builds the fixed part of a request, to be passed to [`new`](Self::new).
     #[must_use]
     pub fn fixed(
         id: u64,
@@ -181,24 +179,24 @@ impl<'p> Compact<'p> {
         Compact { id, target, drop_tombstones, tail_after, uppers, lowers, spaces }
     }
 
-    /// The level of the runs on top.
+    /// The source level.
     #[must_use]
     pub fn level(&self) -> u8 {
         self.target.saturating_sub(1)
     }
 
-    /// The runs on top: order number, and what the manifest says. Each can be one of the largest
-    /// volume.
+    /// The order number and manifest entry of each upper run. Entries have been validated only
+    /// against the maximum volume size.
     pub fn uppers(&self) -> impl ExactSizeIterator<Item = (u64, &'p ManifestEntry)> + use<'p> {
         self.uppers.iter().map(|run| (run.order.get(), &run.entry))
     }
 
-    /// Those of the target level.
+    /// The order number and manifest entry of each run from the target level.
     pub fn lowers(&self) -> impl ExactSizeIterator<Item = (u64, &'p ManifestEntry)> + use<'p> {
         self.lowers.iter().map(|run| (run.order.get(), &run.entry))
     }
 
-    /// Space for new runs: none is empty, and the last block of each has an address.
+    /// The output extents. None is empty, and no block address overflows.
     pub fn spaces(&self) -> impl ExactSizeIterator<Item = (RunId, Extent)> + use<'p> {
         self.spaces.iter().map(|space| {
             let extent = Extent::new(BlockNo(space.start.get()), space.count.get().into());
@@ -208,7 +206,7 @@ impl<'p> Compact<'p> {
 }
 
 impl<'p> Content<'p> for Compact<'p> {
-    // It is longest with the most runs, which leave room for so many extents.
+    // The payload is largest with the maximum number of runs and the extents that then remain.
     const BYTES: Bytes = Bytes::of::<CompactRecord>()
         .and::<CompactRunRecord>(1, COMPACT_INPUTS_MAX)
         .and::<CompactSpaceRecord>(0, COMPACT_CHANGE_MAX - COMPACT_INPUTS_MAX);
@@ -257,18 +255,18 @@ impl<'p> Content<'p> for Compact<'p> {
     }
 }
 
-/// What has come of a compaction: nothing of it is being written any more.
+/// The result of a compaction. None of its writes is still in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compacted<'p> {
-    /// Number of the compaction.
+    /// The compaction ID.
     pub id: u64,
-    /// Why it was given up, if it was. Then there are no runs.
+    /// The error, if the compaction was aborted. In that case there are no runs.
     pub error: Option<ErrorCode>,
     runs: &'p [RunRecord],
 }
 
 impl<'p> Compacted<'p> {
-    /// These runs, if they are not too many and each is in order.
+    /// Builds a successful result, checking the number of runs and each record.
     pub fn new(id: u64, runs: &'p [RunRecord]) -> Result<Compacted<'p>, Malformed> {
         if id == 0 {
             return Err(Malformed::Zero);
@@ -280,13 +278,13 @@ impl<'p> Compacted<'p> {
         Ok(Compacted { id, error: None, runs })
     }
 
-    /// It was given up.
+    /// Builds the result of an aborted compaction.
     #[must_use]
     pub fn failed(id: u64, error: ErrorCode) -> Compacted<'p> {
         Compacted { id, error: Some(error), runs: &[] }
     }
 
-    /// The runs that were made, in the order of keys. Each can be one of the largest volume.
+    /// The output runs in key order. They have been validated only against the maximum volume size.
     pub fn runs(&self) -> impl ExactSizeIterator<Item = &'p ManifestEntry> + use<'p> {
         self.runs.iter().map(|run| &run.entry)
     }
@@ -321,10 +319,11 @@ impl<'p> Content<'p> for Compacted<'p> {
     }
 }
 
-/// A client has nothing of an earlier compaction under way, and can be asked for others.
+/// Announces that no earlier compaction is still running on the client, and that it accepts new
+/// ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactReady {
-    /// For so many at a time: 0 to [`AT_ONCE_MAX`].
+    /// Number of concurrent compactions: 0 to [`AT_ONCE_MAX`].
     pub at_once: u8,
 }
 
@@ -346,7 +345,7 @@ impl Content<'_> for CompactReady {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl CompactReady {
     pub(in crate::format::wire) fn sample() -> CompactReady {

@@ -1,6 +1,4 @@
-//! What a request or an answer carries: its size, its structures, and how it is read and written.
-//!
-//! What this file deliberately doesn't know: which kind carries what.
+//! The interface of payload types: size bounds, structure descriptions, parsing and encoding.
 
 use super::super::{Malformed, whole};
 use crate::format::key::KeyBytes;
@@ -8,66 +6,66 @@ use crate::format::{ClientId, Field, Record};
 use zerocopy::little_endian::U64;
 use zerocopy::{Immutable, IntoBytes};
 
-/// What the payload of a request or an answer means.
+/// The parsed payload of a request or reply.
 pub(super) trait Content<'p>: Sized {
-    /// How long it is.
+    /// The size bounds of the payload.
     const BYTES: Bytes;
 
-    /// The structures it is made of.
+    /// The structures that make up the payload.
     const RECORDS: &'static [Structure] = &[];
 
-    /// Reads a payload, which must be as long as it says.
+    /// Parses a payload, whose length must match its contents exactly.
     fn parse(payload: &'p [u8]) -> Result<Self, Malformed>;
 
-    /// Writes it, within `BYTES`.
+    /// Encodes the payload in at most `BYTES.max` bytes.
     fn emit(&self, to: &mut Emitter<'_>);
 }
 
-/// The size of a payload.
+/// The size bounds of a payload, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bytes {
-    /// The least.
+    /// The minimum.
     pub min: usize,
-    /// The most.
+    /// The maximum.
     pub max: usize,
 }
 
 impl Bytes {
-    /// There is no payload.
+    /// An empty payload.
     pub(super) const NONE: Bytes = Bytes { min: 0, max: 0 };
 
-    /// One of these.
+    /// Exactly one `T`.
     pub(super) const fn of<T>() -> Bytes {
         Bytes::NONE.and::<T>(1, 1)
     }
 
-    /// And then so many of those.
+    /// Appends `min` to `max` values of `T`.
     pub(super) const fn and<T>(self, min: usize, max: usize) -> Bytes {
         let each = size_of::<T>();
         Bytes { min: self.min + min * each, max: self.max + max * each }
     }
 }
 
-/// A [`Record`] as the protocol's document describes it.
+/// The description of a [`Record`], for comparison with the protocol document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Structure {
-    /// Its name.
+    /// The record's name.
     pub name: &'static str,
-    /// Its size.
+    /// The record's size in bytes.
     pub bytes: usize,
-    /// Its fields, in order.
+    /// The record's fields, in order.
     pub fields: &'static [Field],
 }
 
 impl Structure {
-    /// That of a record.
+    /// Describes the record `R`.
     #[must_use]
     pub const fn of<R: Record>() -> Structure {
         Structure { name: R::NAME, bytes: size_of::<R>(), fields: R::FIELDS }
     }
 }
 
-/// Puts structures one behind the other.
+/// Appends structures to a buffer.
 #[derive(Debug)]
 pub struct Emitter<'b> {
     space: &'b mut [u8],
@@ -84,7 +82,7 @@ impl<'b> Emitter<'b> {
     ///
     /// # Panics
     ///
-    /// If it does not fit: payloads are bounded, and the space is made for the bound.
+    /// If it does not fit. Payloads are bounded, and callers size the buffer for the bound.
     pub fn put<T: IntoBytes + Immutable + ?Sized>(&mut self, what: &T) {
         let bytes = what.as_bytes();
         self.space[self.used..][..bytes.len()].copy_from_slice(bytes);

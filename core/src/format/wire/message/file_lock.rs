@@ -1,6 +1,4 @@
-//! Payloads about file locks: some messages at a time.
-//!
-//! What this file deliberately doesn't know: what they mean.
+//! Payloads for file locks, which carry batches of messages.
 
 use super::super::{Malformed, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -13,23 +11,23 @@ record! {
     pub struct FileLockRecord [56] {
         /// The file.
         ino: U64,
-        /// Whose mount has the lock; 0: that of the client of this session.
+        /// The client that holds the lock; 0 for this session's client.
         client: U64,
-        /// The mount's name for the process or the open file that has it.
+        /// The client's ID for the process or open file that owns the lock.
         owner: U64,
         /// The first byte that is locked.
         first: U64,
-        /// The last one.
+        /// The last byte that is locked.
         last: U64,
-        /// The client's number for the request that this is about; 0: none.
+        /// The client's ID for the request that this message refers to; 0 if none.
         request: U64,
-        /// The process that took the lock, as its host numbers them.
+        /// The PID, on its own host, of the process that took the lock.
         pid: U32,
         /// From clients: 1 Try, 2 Wait, 3 Test, 4 Give, 5 Cancel, 6 Held, 7 Alone, 8 Yield, 9
         /// Reported. From the server: 1 Done, 2 Granted, 3 Refused, 4 Free, 5 Waits, 6 Decide, 7
         /// Full, 8 Deadlock, 9 Recall.
         what: u8,
-        /// 1 locks of flock(2), 2 of fcntl(2).
+        /// 1 for flock(2) locks, 2 for fcntl(2) locks.
         family: u8,
         /// 1 shared, 2 exclusive.
         kind: u8,
@@ -39,11 +37,11 @@ record! {
 }
 
 record! {
-    /// A question for who has locked a file.
+    /// A query for the holders of a file's locks.
     pub struct HoldersRecord [16] {
         /// The file.
         ino: U64,
-        /// How many records of the answer are left out at its beginning.
+        /// Number of leading records to omit from the reply.
         skip: U64,
     }
 }
@@ -61,15 +59,15 @@ impl Content<'_> for HoldersRecord {
     }
 }
 
-/// Most messages in one payload.
+/// Maximum number of messages in one payload.
 pub const FILE_LOCKS_MAX: usize = 32;
 
-/// Messages about file locks, at least one, in order.
+/// A non-empty, ordered batch of file lock messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileLockList<'p>(&'p [FileLockRecord]);
 
 impl<'p> FileLockList<'p> {
-    /// These, if they are 1 to [`FILE_LOCKS_MAX`].
+    /// Fails unless there are 1 to [`FILE_LOCKS_MAX`] records.
     pub fn new(records: &'p [FileLockRecord]) -> Result<FileLockList<'p>, Malformed> {
         match records.len() {
             1..=FILE_LOCKS_MAX => Ok(FileLockList(records)),
@@ -77,7 +75,7 @@ impl<'p> FileLockList<'p> {
         }
     }
 
-    /// Them.
+    /// The messages.
     #[must_use]
     pub fn records(&self) -> &'p [FileLockRecord] {
         self.0
@@ -98,7 +96,7 @@ impl<'p> Content<'p> for FileLockList<'p> {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl FileLockRecord {
     pub(in crate::format::wire) const SAMPLE: FileLockRecord = FileLockRecord {
@@ -116,7 +114,7 @@ impl FileLockRecord {
     };
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl HoldersRecord {
     pub(in crate::format::wire) const SAMPLE: HoldersRecord =

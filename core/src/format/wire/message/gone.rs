@@ -1,6 +1,4 @@
-//! Word from outside that a client is gone for good.
-//!
-//! What this file deliberately doesn't know: who may give it, and what follows from it.
+//! Fence confirmation: an external report that a client can no longer write.
 
 use super::super::{Malformed, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -9,23 +7,23 @@ use crate::record;
 use zerocopy::little_endian::U64;
 
 record! {
-    /// Who is gone.
+    /// Identifies a fenced client.
     pub struct GoneRecord [24] {
         /// The client.
         client: U64,
-        /// What it was given at its start, if a witness gives the word, who knows that; 0 if an
-        /// operator does.
+        /// The client's nonce if its watchdog, which knows the nonce, sends the confirmation; 0 for
+        /// a manual fence by an operator.
         nonce: [u8; 16],
     }
 }
 
-/// Who is gone for good.
+/// A fence confirmation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gone {
     /// The client.
     pub client: ClientId,
-    /// What its record must say, if the word is meant for no other of this number: of another
-    /// volume on the same device, or of an older state of the same one.
+    /// If present, the nonce that the client's record must have. It excludes a client with the same
+    /// ID on another volume on the same device, or in an older state of this volume.
     pub nonce: Option<[u8; 16]>,
 }
 
@@ -45,7 +43,7 @@ impl Content<'_> for Gone {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl Gone {
     pub(in crate::format::wire) fn sample(nonce: Option<[u8; 16]>) -> Gone {

@@ -1,34 +1,32 @@
-//! How a kind of message is declared: one entry says all there is to say about it.
+//! The `messages!` macro, which declares each message kind completely in one entry.
 //!
 //! ```text
-//! /// What it asks.
+//! /// Description of the request.
 //! Name = number, manner, (what: Request) -> (what: Answer);
 //! ```
 //!
-//! A request or an answer without a payload is `()`. What else stands in parentheses is a
-//! [`Content`](super::content::Content), with a name for its readers.
-//!
-//! What this file deliberately doesn't know: which kinds there are.
+//! A request or reply without a payload is `()`. Otherwise the parentheses contain a descriptive
+//! name and a [`Content`](super::content::Content) type.
 
-/// Which end of a session.
+/// One end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Party {
-    /// A mount, or a program that asks for the status.
+    /// A mount, or an admin program such as `status`.
     Client,
     /// The leader.
     Server,
 }
 
-/// How many requests of a kind may be unanswered at once.
+/// The limit on outstanding requests of a kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Window {
-    /// One of this kind.
+    /// At most one of this kind.
     One,
-    /// As many as the greeting agreed on, together with all other kinds of this sort.
+    /// The limit negotiated in the greeting, shared by all kinds with this window.
     Shared,
 }
 
-/// How a kind is asked.
+/// The session properties of a request kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Manner {
     pub(super) window: Window,
@@ -37,31 +35,31 @@ pub(super) struct Manner {
     pub(super) is_last: bool,
 }
 
-/// One at a time.
+/// One outstanding request at a time.
 pub(super) const ONE: Manner =
     Manner { window: Window::One, is_of_one_term: false, is_for_guests: false, is_last: false };
 
-/// Several at a time.
+/// Several outstanding requests at a time.
 pub(super) const SHARED: Manner = Manner { window: Window::Shared, ..ONE };
 
 impl Manner {
-    /// It means something only to the server it is made for, or by.
+    /// The request is valid only within the term of the leader that sends or receives it.
     pub(super) const fn of_one_term(self) -> Manner {
         Manner { is_of_one_term: true, ..self }
     }
 
-    /// Guests may ask it too.
+    /// The request is also allowed on admin connections.
     pub(super) const fn for_guests(self) -> Manner {
         Manner { is_for_guests: true, ..self }
     }
 
-    /// Nothing follows it.
+    /// The request is the last of its session.
     pub(super) const fn and_last(self) -> Manner {
         Manner { is_last: true, ..self }
     }
 }
 
-/// Makes [`Kind`](super::Kind) of a table, and for each party what it asks and what it answers.
+/// Generates [`Kind`](super::Kind) and each party's request and reply enums from a table.
 macro_rules! messages {
     ($(
         $(#[$requests_meta:meta])* $Requests:ident,
@@ -73,8 +71,8 @@ macro_rules! messages {
             )*
         }
     )*) => {
-        /// What is asked. The number is that on the wire: 1 to 127 are asked by clients, 129 to 255
-        /// by the server.
+        /// The kind of a request. The discriminant is the wire value: 1 to 127 for client requests,
+        /// 129 to 255 for server requests.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[repr(u16)]
         pub enum Kind {
@@ -82,10 +80,10 @@ macro_rules! messages {
         }
 
         impl Kind {
-            /// All of them.
+            /// All kinds.
             pub const ALL: [Kind; [$($( Kind::$name ),*),*].len()] = [$($( Kind::$name ),*),*];
 
-            /// Who asks it.
+            /// The party that sends requests of this kind.
             #[must_use]
             pub const fn asker(self) -> Party {
                 match self { $($( Kind::$name => Party::$asker, )*)* }
@@ -95,19 +93,19 @@ macro_rules! messages {
                 match self { $($( Kind::$name => $manner, )*)* }
             }
 
-            /// How long the payload of a request of this kind is.
+            /// The size bounds of a request's payload.
             #[must_use]
             pub const fn request_bytes(self) -> Bytes {
                 match self.asker() { $( Party::$asker => $Requests::bytes(self), )* }
             }
 
-            /// How long the payload of an answer to a request of this kind is.
+            /// The size bounds of a reply's payload.
             #[must_use]
             pub const fn answer_bytes(self) -> Bytes {
                 match self.asker() { $( Party::$asker => $Answers::bytes(self), )* }
             }
 
-            /// The structures in requests of this kind, and in answers to them.
+            /// The structures in requests of this kind, and in their replies.
             #[must_use]
             pub const fn records(self) -> [&'static [Structure]; 2] {
                 match self.asker() {
@@ -142,7 +140,7 @@ macro_rules! messages {
             $( $(#[$meta])* $name $(($content))?, )*
         }
 
-        // What is in parentheses is itself, and what has none of it is nothing: `(u64)` and `()`.
+        // `(T)` is just `T`, and empty parentheses are the unit type, so one pattern covers both.
         #[allow(unused_parens)]
         impl<'p> $Payloads<'p> {
             const fn bytes(kind: Kind) -> Bytes {

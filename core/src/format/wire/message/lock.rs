@@ -1,11 +1,11 @@
-//! Payloads about locks.
+//! Payloads for cluster locks.
 //!
-//! A message about a lock is a request that is answered at once, with nothing: the answer says that
-//! the message has been taken note of, not that what it wants has come true. What follows from it
-//! is a request of the other side, about the same lock. So the windows of a session never fill
-//! with what waits for a lock.
+//! Each lock message is a request that gets an immediate, empty reply. The reply confirms only that
+//! the message was processed, not that the lock was granted or released. The result arrives as a
+//! separate request from the other side for the same lock. Waiting for locks therefore never fills
+//! a session's request window.
 //!
-//! What this file deliberately doesn't know: which names, modes and generations mean something.
+//! Lock names, modes and generations are validated by the `lock` module, not here.
 
 use super::super::{Malformed, reserved, take, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -15,7 +15,7 @@ use crate::record;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U64};
 
-/// Most locks in one answer to a recover request.
+/// Maximum number of locks in one reply to a recover request.
 pub const HELD_LOCKS_MAX: usize = 128;
 
 record! {
@@ -23,28 +23,28 @@ record! {
     pub struct LockRecord [38] {
         /// From clients: 1 Request, 2 Release. From the server: 3 Grant, 4 Revoke, 5 Refuse.
         kind: u8,
-        /// Request: wanted. Release: kept, null or read. Grant: granted. Revoke: what may be kept,
-        /// null or read. Refuse: what was wanted.
+        /// Request and Refuse: the requested mode. Release: the retained mode, null or read. Grant:
+        /// the granted mode. Revoke: the mode that may be retained, null or read.
         mode: u8,
         /// The lock's first key.
         name: KeyBytes,
-        /// Release, Grant, Revoke: which grant. Else 0.
+        /// Release, Grant and Revoke: the generation of the grant. Otherwise 0.
         generation: U64,
-        /// Refuse: why. Else 0.
+        /// Refuse: the reason. Otherwise 0.
         refusal: u8,
     }
 
-    /// A lock that a client held when its server went away.
+    /// A lock that a client held when it lost its leader.
     pub struct HeldRecord [28] {
         /// The lock's first key.
         name: KeyBytes,
-        /// What is held: never null.
+        /// The held mode; never null.
         mode: u8,
     }
 
-    /// Stands before the locks that a client holds.
+    /// The header of a list of held locks.
     pub struct HeldLocksRecord [8] {
-        /// How many follow.
+        /// Number of records that follow.
         count: U16,
         /// Zero.
         reserved: [u8; 6],
@@ -77,7 +77,7 @@ impl Content<'_> for LockRecord {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl LockRecord {
     pub(in crate::format::wire) fn sample(kind: u8, name: KeyBytes) -> LockRecord {
@@ -85,13 +85,13 @@ impl LockRecord {
     }
 }
 
-/// What the server says about a lock.
+/// A lock notification from the server: a grant, revoke or refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockTell {
     /// The message.
     pub lock: LockRecord,
-    /// With a grant, and only with one: the newest durable manifest. No older one may be read under
-    /// the grant.
+    /// The newest durable manifest, present if and only if the message is a grant. The client must
+    /// not read an older manifest under the grant.
     pub root: Option<ManifestRoot>,
 }
 
@@ -118,7 +118,7 @@ impl Content<'_> for LockTell {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl LockTell {
     pub(in crate::format::wire) fn sample(kind: u8, name: KeyBytes) -> LockTell {
@@ -132,7 +132,7 @@ impl LockTell {
 pub struct HeldLocks<'p>(&'p [HeldRecord]);
 
 impl<'p> HeldLocks<'p> {
-    /// These locks, if they are in order and at most [`HELD_LOCKS_MAX`].
+    /// Fails unless the locks strictly ascend by name and number at most [`HELD_LOCKS_MAX`].
     pub fn new(locks: &'p [HeldRecord]) -> Result<HeldLocks<'p>, Malformed> {
         if locks.len() > HELD_LOCKS_MAX {
             return Err(Malformed::Count);
@@ -143,7 +143,7 @@ impl<'p> HeldLocks<'p> {
         Ok(HeldLocks(locks))
     }
 
-    /// The locks, by ascending name. None says that there are no more.
+    /// The locks, by ascending name. An empty list means that there are no more.
     #[must_use]
     pub fn records(&self) -> &'p [HeldRecord] {
         self.0

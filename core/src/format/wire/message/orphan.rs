@@ -1,6 +1,4 @@
-//! Payloads about inodes that have lost their last name.
-//!
-//! What this file deliberately doesn't know: who may use such an inode, and who deletes it.
+//! Payloads for orphans: inodes whose last link was removed.
 
 use super::super::Malformed;
 use super::content::{Bytes, Content, Emitter};
@@ -8,15 +6,15 @@ use crate::format::Ino;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
-/// Most inodes in one question.
+/// Maximum number of inodes in one query.
 pub const INOS_MAX: usize = 64;
 
-/// Inodes that are asked about, at least one.
+/// The non-empty list of inodes in a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inos<'p>(&'p [U64]);
 
 impl<'p> Inos<'p> {
-    /// These inodes, if they are 1 to [`INOS_MAX`], and none is 0.
+    /// Fails unless there are 1 to [`INOS_MAX`] inodes and none is 0.
     pub fn new(inos: &'p [U64]) -> Result<Inos<'p>, Malformed> {
         if inos.is_empty() || inos.len() > INOS_MAX {
             return Err(Malformed::Count);
@@ -32,13 +30,13 @@ impl<'p> Inos<'p> {
         self.0.iter().map(|ino| Ino(ino.get()))
     }
 
-    /// As they travel.
+    /// The inodes in wire form.
     #[must_use]
     pub fn records(&self) -> &'p [U64] {
         self.0
     }
 
-    /// The set of all of them.
+    /// The set of all inodes in the query.
     #[must_use]
     pub fn all(&self) -> InoSet {
         InoSet(u64::MAX >> (INOS_MAX - self.0.len()))
@@ -57,34 +55,34 @@ impl<'p> Content<'p> for Inos<'p> {
     }
 }
 
-/// Some of the inodes of a question: bit n stands for its n-th.
+/// A subset of a query's inodes: bit n represents the n-th inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct InoSet(pub u64);
 
 impl InoSet {
-    /// Whether the n-th inode of the question is in it.
+    /// Whether the set contains the query's n-th inode.
     #[must_use]
     pub const fn contains(self, n: usize) -> bool {
         n < INOS_MAX && self.0 >> n & 1 == 1
     }
 
-    /// Adds the n-th inode of the question.
+    /// Adds the query's n-th inode.
     ///
     /// # Panics
     ///
-    /// If no question has so many.
+    /// If `n` is not below [`INOS_MAX`].
     pub const fn insert(&mut self, n: usize) {
-        assert!(n < INOS_MAX, "a question has at most 64 inodes");
+        assert!(n < INOS_MAX, "a query has at most 64 inodes");
         self.0 |= 1 << n;
     }
 
-    /// What is in either.
+    /// The union of both sets.
     #[must_use]
     pub const fn union(self, other: InoSet) -> InoSet {
         InoSet(self.0 | other.0)
     }
 
-    /// What is in this and not in the other.
+    /// The set difference `self - other`.
     #[must_use]
     pub const fn without(self, other: InoSet) -> InoSet {
         InoSet(self.0 & !other.0)

@@ -1,12 +1,10 @@
-//! Payloads about a reader's pin.
+//! Payloads for pins, which keep the blocks reachable from a root from being reused.
 //!
 //! ```text
-//!          New answered                 Renew answered, again and again
+//!          reply to New                 replies to repeated Renew
 //!   reader -----------> reads the ring, ----------------------------------> End
 //!                       picks a root
 //! ```
-//!
-//! What this file deliberately doesn't know: what is kept for a pin, and for how long.
 
 use super::super::{Malformed, named, reserved, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -15,13 +13,14 @@ use crate::record;
 use zerocopy::little_endian::{U32, U64};
 
 record! {
-    /// What a reader wants: that what a root leads to stays as it is, and how long.
+    /// A request to create, renew or release a pin.
     pub struct PinRequestRecord [32] {
-        /// The term of the leader that has given the pin; 0: a new one is wanted.
+        /// The term of the leader that issued the pin; 0 to request a new pin.
         term: U64,
-        /// Its number; 0: a new one is wanted.
+        /// The pin number; 0 to request a new pin.
         number: U64,
-        /// The commit of the root that is read, none older than the pin's; 0: none is chosen yet.
+        /// The commit of the root being read, not older than the pin's commit; 0 if none is chosen
+        /// yet.
         commit: U64,
         /// [`END`](PinRequestRecord::END).
         flags: u8,
@@ -31,13 +30,14 @@ record! {
 
     /// A pin.
     pub struct PinRecord [32] {
-        /// The term of the leader that gives it: it is of no other.
+        /// The term of the issuing leader. The pin is valid only in that term.
         term: U64,
-        /// Its number; no other of this leader has had it.
+        /// The pin number, unique within the term.
         number: U64,
-        /// The oldest commit whose root it may be used for. It is durable.
+        /// The oldest commit whose root the pin may be used for. This commit is durable.
         commit: U64,
-        /// It holds for so many milliseconds, unless it is asked for again or its space is needed.
+        /// The pin expires after this many milliseconds unless it is renewed, or earlier if its
+        /// space is needed.
         lease_ms: U32,
         /// Zero.
         reserved: [u8; 4],
@@ -45,29 +45,29 @@ record! {
 }
 
 impl PinRequestRecord {
-    /// In `flags`: nothing is read any more.
+    /// In `flags`: the reader has finished.
     pub const END: u8 = 1;
 }
 
-/// What a reader wants.
+/// A reader's request about its pin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PinRequest {
-    /// A new pin.
+    /// Creates a pin.
     New,
-    /// To go on with one.
+    /// Renews a pin.
     Renew {
-        /// The term of the leader that has given it.
+        /// The term of the leader that issued the pin.
         term: Term,
-        /// Its number.
+        /// The pin number.
         number: u64,
-        /// The commit of the root that is read, if one is chosen. That never changes.
+        /// The commit of the root being read, if one is chosen. Once set, it never changes.
         commit: Option<CommitNo>,
     },
-    /// To give it up.
+    /// Releases a pin.
     End {
-        /// The term of the leader that has given it.
+        /// The term of the leader that issued the pin.
         term: Term,
-        /// Its number.
+        /// The pin number.
         number: u64,
     },
 }
@@ -108,7 +108,7 @@ impl Content<'_> for PinRequest {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl PinRequest {
     pub(in crate::format::wire) fn samples() -> [PinRequest; 3] {
@@ -118,17 +118,17 @@ impl PinRequest {
     }
 }
 
-/// A pin: what a root of this commit, or a later one of this term, leads to stays as it is for a
-/// while; of which, the reader says when it has chosen.
+/// A pin. For the duration of its lease it preserves the blocks reachable from the root of `commit`
+/// or of a later commit in this term. The reader reports which root once it has chosen one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pin {
-    /// The term of the leader that gives it.
+    /// The term of the issuing leader.
     pub term: Term,
-    /// Its number.
+    /// The pin number.
     pub number: u64,
-    /// The oldest commit whose root it may be used for.
+    /// The oldest commit whose root the pin may be used for.
     pub commit: CommitNo,
-    /// How long it holds, in milliseconds.
+    /// Duration of the pin's lease, in milliseconds.
     pub lease_ms: u32,
 }
 
@@ -158,7 +158,7 @@ impl Content<'_> for Pin {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl Pin {
     pub(in crate::format::wire) fn sample() -> Pin {

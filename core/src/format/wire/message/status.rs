@@ -1,4 +1,4 @@
-//! Payloads that report.
+//! Payloads for status reports.
 
 use super::super::{Malformed, reserved, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -9,23 +9,23 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
 record! {
-    /// How full the volume is.
+    /// Space usage of the volume.
     pub struct StatfsRecord [24] {
-        /// Blocks of the volume.
+        /// Total blocks.
         blocks: U64,
-        /// Blocks that are in no use.
+        /// Free blocks.
         blocks_free: U64,
         /// The next inode number that will be lent.
         ino_next: U64,
     }
 
-    /// Who leads, and how it goes.
+    /// The leader's status.
     pub struct StatusRecord [64] {
         /// The leader's term.
         term: U64,
-        /// Its last durable commit.
+        /// The last durable commit.
         commit: U64,
-        /// How long it has led, in milliseconds.
+        /// Time since the leader was elected, in milliseconds.
         leading_ms: U64,
         /// Clients with a record.
         clients: U32,
@@ -33,57 +33,57 @@ record! {
         clients_connected: U32,
         /// Clients whose locks are still to be recovered.
         clients_recovering: U32,
-        /// Clients evicted whose writes may still be under way.
+        /// Evicted clients whose writes may still be in flight.
         clients_quarantined: U32,
         /// Locks granted.
         locks: U32,
-        /// Lock requests that wait.
+        /// Waiting lock requests.
         lock_waiters: U32,
-        /// Blocks set aside until no evicted client can write to them.
+        /// Blocks quarantined until no evicted client can write to them.
         blocks_quarantined: U64,
         /// Zero.
         reserved: [u8; 8],
     }
 
-    /// How a client stands.
+    /// The status of a client.
     pub struct ClientStatusRecord [64] {
         /// The client.
         client: U64,
-        /// Where it runs, or ran.
+        /// The client's host.
         host_id: [u8; 16],
-        /// In which boot of that.
+        /// The boot ID of that host.
         boot_id: [u8; 16],
-        /// Blocks set aside until it is proven that it writes no more.
+        /// Blocks quarantined until the client is fenced.
         blocks_quarantined: U64,
-        /// If it is mounted and not connected: it is evicted in so many milliseconds; else 0.
+        /// For a mounted but disconnected client, milliseconds until its eviction; otherwise 0.
         awaited_ms: U32,
-        /// If it was evicted: the file ranges that it could write stay locked for so many
-        /// milliseconds if there is no proof before; else 0.
+        /// For an evicted client, milliseconds for which the file ranges that it could write stay
+        /// locked unless it is fenced earlier; otherwise 0.
         locked_ms: U32,
-        /// Times that fencing it has failed in this term.
+        /// Number of failed attempts to fence the client in this term.
         fences_failed: U16,
         /// A [`ClientStanding`].
         standing: u8,
-        /// Bit 0: it is connected. Bit 1: its locks are still to be recovered.
+        /// Bit 0: connected. Bit 1: its locks are still to be recovered.
         flags: u8,
         /// Zero.
         reserved: [u8; 4],
     }
 
-    /// A request for a lock that waits.
+    /// A waiting lock request.
     pub struct LockWaitRecord [64] {
-        /// Who waits.
+        /// The waiting client.
         waiter: U64,
-        /// Somebody else who holds the lock; 0: nobody does, and it is about to be granted, or
-        /// locks are still being recovered.
+        /// Another client that holds the lock. 0 if there is none, because the lock is about to be
+        /// granted or locks are still being recovered.
         holder: U64,
-        /// For so many milliseconds.
+        /// Time spent waiting, in milliseconds.
         waits_ms: U32,
         /// The lock's first key.
         name: KeyBytes,
-        /// What is wanted: 1 read, 2 write, 3 write only.
+        /// The requested mode: 1 read, 2 write, 3 write-only.
         wanted: u8,
-        /// What the holder has.
+        /// The holder's mode.
         held: u8,
         /// Bit 0: the holder was evicted, and may still write.
         flags: u8,
@@ -92,27 +92,27 @@ record! {
     }
 }
 
-/// Records in a [`ClientList`] or a [`WaitList`] at the most.
+/// Maximum number of records in a [`ClientList`] or a [`WaitList`].
 pub const LIST_RECORDS_MAX: usize = 16;
 
-/// How a client stands.
+/// The lifecycle state of a client, as reported in status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ClientStanding {
-    /// It is being recorded.
+    /// The client's record is being created.
     Greeting = 1,
-    /// It is mounted.
+    /// The client is mounted.
     Mounted = 2,
-    /// It is leaving.
+    /// The client is unmounting.
     Leaving = 3,
-    /// It is being evicted.
+    /// The client is being evicted.
     Evicting = 4,
-    /// It was evicted, and isn't proven gone.
+    /// The client was evicted and is not yet fenced.
     Evicted = 5,
 }
 
 impl ClientStanding {
-    /// What this number stands for, if for anything.
+    /// Decodes the wire value.
     #[must_use]
     pub fn parse(number: u8) -> Option<ClientStanding> {
         Some(match number {
@@ -127,25 +127,25 @@ impl ClientStanding {
 }
 
 impl ClientStatusRecord {
-    /// In `flags`: it is connected.
+    /// In `flags`: the client is connected.
     pub const CONNECTED: u8 = 1;
-    /// In `flags`: its locks are still to be recovered.
+    /// In `flags`: the client's locks are still to be recovered.
     pub const RECOVERING: u8 = 2;
 
-    /// Whether it has a connection.
+    /// Whether the client has a connection.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.flags & ClientStatusRecord::CONNECTED != 0
     }
 
-    /// Whether it is cut off, or about to be.
+    /// Whether the client is evicted or being evicted.
     #[must_use]
     pub fn is_out(&self) -> bool {
         [ClientStanding::Evicting as u8, ClientStanding::Evicted as u8].contains(&self.standing)
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl ClientStatusRecord {
     pub(in crate::format::wire) const SAMPLE: ClientStatusRecord = ClientStatusRecord {
@@ -167,7 +167,7 @@ impl LockWaitRecord {
     pub const GHOST: u8 = 1;
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl LockWaitRecord {
     pub(in crate::format::wire) const SAMPLE: LockWaitRecord = LockWaitRecord {
@@ -182,16 +182,16 @@ impl LockWaitRecord {
     };
 }
 
-/// Clients, in the order of their numbers.
+/// Client status records, ordered by client ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientList<'p>(&'p [ClientStatusRecord]);
 
-/// Requests for locks that wait. Those for one lock follow each other, the first in line first.
+/// Waiting lock requests. The requests for one lock are adjacent and in queue order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WaitList<'p>(&'p [LockWaitRecord]);
 
 impl<'p> ClientList<'p> {
-    /// A list of these; [`None`] if they are too many, not in order, or mean nothing.
+    /// Returns [`None`] if the records are too many, out of order or invalid.
     #[must_use]
     pub fn new(records: &'p [ClientStatusRecord]) -> Option<ClientList<'p>> {
         let sane = |record: &ClientStatusRecord| {
@@ -205,7 +205,7 @@ impl<'p> ClientList<'p> {
         valid.then_some(ClientList(records))
     }
 
-    /// Them.
+    /// The records.
     #[must_use]
     pub fn records(&self) -> &'p [ClientStatusRecord] {
         self.0
@@ -227,7 +227,7 @@ impl<'p> Content<'p> for ClientList<'p> {
 }
 
 impl<'p> WaitList<'p> {
-    /// A list of these; [`None`] if they are too many, or mean nothing.
+    /// Returns [`None`] if the records are too many or invalid.
     #[must_use]
     pub fn new(records: &'p [LockWaitRecord]) -> Option<WaitList<'p>> {
         let sane = |record: &LockWaitRecord| {
@@ -240,7 +240,7 @@ impl<'p> WaitList<'p> {
         valid.then_some(WaitList(records))
     }
 
-    /// Them.
+    /// The records.
     #[must_use]
     pub fn records(&self) -> &'p [LockWaitRecord] {
         self.0
@@ -261,12 +261,12 @@ impl<'p> Content<'p> for WaitList<'p> {
     }
 }
 
-/// How full the volume is.
+/// Space usage of the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Statfs {
-    /// Blocks of the volume.
+    /// Total blocks.
     pub blocks: u64,
-    /// Blocks that are in no use; at most all.
+    /// Free blocks; at most `blocks`.
     pub blocks_free: u64,
     /// The next inode number that will be lent.
     pub ino_next: Ino,
@@ -297,7 +297,7 @@ impl Content<'_> for Statfs {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl Statfs {
     pub(in crate::format::wire) fn sample() -> Statfs {
@@ -305,14 +305,14 @@ impl Statfs {
     }
 }
 
-/// Who leads, and how it goes.
+/// The leader's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
     /// The leader's term.
     pub term: Term,
-    /// Its last durable commit.
+    /// The last durable commit.
     pub commit: CommitNo,
-    /// How long it has led, in milliseconds.
+    /// Time since the leader was elected, in milliseconds.
     pub leading_ms: u64,
     /// Clients with a record.
     pub clients: u32,
@@ -320,13 +320,13 @@ pub struct Status {
     pub clients_connected: u32,
     /// Clients whose locks are still to be recovered.
     pub clients_recovering: u32,
-    /// Clients evicted whose writes may still be under way.
+    /// Evicted clients whose writes may still be in flight.
     pub clients_quarantined: u32,
     /// Locks granted.
     pub locks: u32,
-    /// Lock requests that wait.
+    /// Waiting lock requests.
     pub lock_waiters: u32,
-    /// Blocks set aside until no evicted client can write to them.
+    /// Blocks quarantined until no evicted client can write to them.
     pub blocks_quarantined: u64,
 }
 
@@ -368,7 +368,7 @@ impl Content<'_> for Status {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl Status {
     pub(in crate::format::wire) fn sample() -> Status {
