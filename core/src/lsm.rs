@@ -1,27 +1,26 @@
-//! The log-structured tree: what the items of a volume are made of.
+//! The log-structured merge (LSM) tree that stores a volume's items.
 //!
-//! Clients write sorted runs of items into level 0; merging moves them down through levels in which
-//! runs don't overlap, each level eight times as large as the one above. The manifest, a btree,
-//! says which runs there are.
+//! Clients write sorted runs of items into level 0. Compaction moves the items down through levels
+//! of non-overlapping runs, each level eight times as large as the one above. The manifest, a
+//! btree, lists the runs.
 //!
 //! ```text
-//!   a transaction's items ---> build ---> blocks, and an entry of the manifest in level 0
-//!   manifest ---> read ---> window: all there is around a key
+//!   a transaction's items ---> build ---> blocks, and a manifest entry in level 0
+//!   manifest ---> read ---> window: all items in a range around a key
 //!   manifest ---> choose ---> merge ---> blocks, and a change of the manifest
 //! ```
 //!
-//! All of it works on a [block cache](crate::block) and on space the caller gives, on a server as
-//! on a mount, whose cache only reads.
+//! All operations use a [block cache](crate::block) and space supplied by the caller. They run both
+//! on a server and on a client, whose cache is read-only. Transactions, locks and the scheduling of
+//! compactions are the caller's concern.
 //!
 //! # Invariants
 //!
-//! * A run never changes. A lookup goes from newer runs to older ones and ends at the first that
-//!   has the key, be it with a value or with a tombstone.
-//! * Of two runs in level 0 the one with the greater order is newer; the server gives that number
-//!   when it records a run. Every level is newer than the next.
-//! * In every level but 0 runs are disjoint and their keys ascend.
-//!
-//! What this module deliberately doesn't know: transactions, locks, and who merges.
+//! * Runs are immutable. A lookup goes from newer to older runs and stops at the first that has the
+//!   key, as a value or as a tombstone.
+//! * In level 0, the run with the greater `order` is newer; the server assigns that number when it
+//!   records the run. Each level is newer than the next.
+//! * In every level but 0, runs are disjoint and sorted by key.
 
 pub mod build;
 pub mod choose;

@@ -1,20 +1,18 @@
-//! A run being built: items go in, in key order, and sealed blocks come out.
+//! The run builder, which takes items in key order and produces sealed blocks.
 //!
 //! ```text
 //!   new --> push* <--> turn   -->   trim  -->  finish* --------------> entry
-//!           items       a block      the        the last item block,    what the manifest
-//!                       is full      filter     then index and filter   is to say
+//!           items       a block      the        the last item block,    the manifest
+//!                       is full      filter     then index and filter   entry
 //! ```
 //!
 //! # Invariants
 //!
-//! * Blocks come out in the order in which they stand on the device, each exactly once.
-//! * The run never outgrows the extent it was given: an item is refused while there is still room
-//!   for the index and filter blocks of what is in already.
-//! * Memory is bounded by the caller's: one block for items at a time, the filter's blocks, and the
-//!   first keys of at most a segment's item blocks.
-//!
-//! What this module deliberately doesn't know: where items come from, and how blocks are written.
+//! * Each block is produced exactly once, in device order.
+//! * The run never outgrows `extent`: `push` refuses an item unless the extent would still have
+//!   room for the index and filter blocks.
+//! * All memory comes from the caller: one item block at a time, the filter blocks, and the first
+//!   keys of at most one segment's item blocks.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::Volume;
@@ -28,10 +26,10 @@ use crate::format::run::{
 use crate::format::{Block, BlockNo, RunId};
 use zerocopy::FromZeros;
 
-/// Filter blocks of a run at the most: enough for as many items as fit a segment at their smallest.
+/// Maximum number of filter blocks in a run: enough for a segment full of minimum-size items.
 pub const FILTER_BLOCKS_MAX: usize = 10;
 
-/// Blocks of memory that a run being built holds at the most: its filter, and one for items.
+/// Maximum number of block buffers that a builder holds: its filter and one item block.
 pub const BLOCKS_HELD_MAX: usize = FILTER_BLOCKS_MAX + 1;
 
 /// Memory for building one run at a time.
@@ -41,25 +39,25 @@ pub struct BuildSpace<'m> {
 }
 
 impl<'m> BuildSpace<'m> {
-    /// Carves it.
+    /// Carves the memory from the arena.
     pub fn carve(arena: &mut Arena<'m>) -> Result<BuildSpace<'m>, ArenaFull> {
         Ok(BuildSpace { firsts: arena.slice(SEGMENT_BLOCKS as u32, |_| KeyBytes::ZERO)? })
     }
 }
 
-/// A block that is to be written.
+/// A sealed block that is ready to be written.
 #[derive(Debug)]
 pub struct Sealed<'m> {
-    /// Where to.
+    /// The address to write it to.
     pub blkno: BlockNo,
-    /// Its bytes.
+    /// The block's contents.
     pub block: &'m mut Block,
 }
 
-/// Why an item was not taken.
+/// The reason why an item was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// It needs a new block: give one to [`RunBuilder::turn`], then push again.
+    /// A new item block is needed: pass one to [`RunBuilder::turn`], then push again.
     Block,
     /// The run is full: finish it, and begin another with this item.
     Full,
@@ -73,25 +71,25 @@ pub struct RunBuilder<'m> {
     space: BuildSpace<'m>,
     items: Option<ItemsWriter<'m>>,
     filter: heapless::Vec<FilterWriter<'m>, FILTER_BLOCKS_MAX>,
-    /// What was put into the filter last: most items have it in common with the one before.
+    /// The key last added to the filter. Most items share it with their predecessor.
     filtered: Option<FilterKey>,
     entry: ManifestEntry,
     index_written: u16,
     filter_written: u16,
 }
 
-/// Filter blocks for a run of about this many items.
+/// Number of filter blocks for a run of about this many items.
 #[must_use]
 pub fn filter_blocks(items: u64) -> usize {
     let blocks = items.div_ceil(u64::from(FILTER_ITEMS));
     usize::try_from(blocks).unwrap_or(usize::MAX).clamp(1, FILTER_BLOCKS_MAX)
 }
 
-/// Blocks that are enough for a run of this many items and bytes, as counted by
-/// [`item_bytes`](crate::format::run::item_bytes), if they make one run at all.
+/// An upper bound on the size in blocks of a run with this many items and bytes, as counted by
+/// [`item_bytes`](crate::format::run::item_bytes). `None` if the bound exceeds a segment.
 #[must_use]
 pub fn blocks_for(items: u64, bytes: u64) -> Option<u64> {
-    // The last item of a block may leave unused nearly what the largest one takes.
+    // Each block may waste almost the size of the largest item.
     let largest = crate::format::run::VALUE_BYTES_MAX as u64 + 31;
     let used_min = crate::format::run::ITEMS_BYTES as u64 - largest;
     let item_blocks = bytes.div_ceil(used_min).max(1);
@@ -101,8 +99,8 @@ pub fn blocks_for(items: u64, bytes: u64) -> Option<u64> {
 }
 
 impl<'m> RunBuilder<'m> {
-    /// Begins a run in an extent of at most a segment, with as many filter blocks as are given: one
-    /// to [`FILTER_BLOCKS_MAX`].
+    /// Starts a run in an extent of at most one segment. `filter` supplies the buffers for its 1 to
+    /// [`FILTER_BLOCKS_MAX`] filter blocks.
     pub fn new(
         volume: &Volume,
         filter_key: &[u8; 16],
@@ -132,7 +130,7 @@ impl<'m> RunBuilder<'m> {
         }
     }
 
-    /// Appends an item whose key is greater than that of the one before.
+    /// Appends an item. Keys must strictly ascend.
     pub fn push(&mut self, key: &KeyBytes, value: &Value<'_>) -> Result<(), Refused> {
         let started = self.entry.item_blocks.get();
         match &mut self.items {
@@ -169,7 +167,7 @@ impl<'m> RunBuilder<'m> {
         self.entry.zones[usize::from(key.zone - Zone::Index as u8)].append(key);
     }
 
-    /// Starts the next item block in `fresh`, and gives the one before to be written.
+    /// Starts the next item block in `fresh` and returns the previous one for writing.
     pub fn turn(&mut self, fresh: &'m mut Block) -> Option<Sealed<'m>> {
         let sealed = self.seal_items();
         self.entry.item_blocks += 1;
@@ -188,14 +186,14 @@ impl<'m> RunBuilder<'m> {
         RunBlock { blkno, run: self.entry.run(), index }
     }
 
-    /// Gives back filter blocks that are too many for the items that are in, when these are all:
-    /// who merges knows only how many there are at the most. To be called before
-    /// [`finish`](Self::finish), if at all.
+    /// Shrinks the filter to fit the final item count and returns the spare buffers. A compaction
+    /// knows only an upper bound on that count in advance. Optional; call it after the last item
+    /// and before [`finish`](Self::finish).
     pub fn trim(&mut self) -> heapless::Vec<&'m mut Block, FILTER_BLOCKS_MAX> {
         let had = self.filter.len();
         let wanted = filter_blocks(self.entry.items.get().into());
-        // A hash's place among fewer blocks is known from that among more only if those become one
-        // in groups of the same size.
+        // Filter blocks can be combined only in equal-sized groups. Otherwise a hash's old block
+        // would not determine its new one.
         let kept = (wanted..had).find(|kept| had.is_multiple_of(*kept)).unwrap_or(had);
         let mut spare = heapless::Vec::new();
         for at in 0..kept {
@@ -209,8 +207,9 @@ impl<'m> RunBuilder<'m> {
         spare
     }
 
-    /// Gives the next block of what is left to be written: the last item block, then index blocks,
-    /// which need memory, then filter blocks. None: that was all. Unused memory comes back.
+    /// Returns the next remaining block to write, or `None` when all are done: the last item block,
+    /// then the index blocks, then the filter blocks. Only an index block consumes `fresh`;
+    /// otherwise it is returned as the second value.
     pub fn finish(&mut self, fresh: &'m mut Block) -> (Option<Sealed<'m>>, Option<&'m mut Block>) {
         if let Some(sealed) = self.seal_items() {
             return (Some(sealed), Some(fresh));
@@ -237,7 +236,7 @@ impl<'m> RunBuilder<'m> {
         (Some(Sealed { blkno: at.blkno, block }), Some(fresh))
     }
 
-    /// Gives up: all the memory comes back.
+    /// Aborts the run and returns all memory.
     #[must_use]
     pub fn abandon(self) -> (BuildSpace<'m>, heapless::Vec<&'m mut Block, BLOCKS_HELD_MAX>) {
         let mut blocks: heapless::Vec<_, BLOCKS_HELD_MAX> = heapless::Vec::new();
@@ -246,8 +245,8 @@ impl<'m> RunBuilder<'m> {
         (self.space, blocks)
     }
 
-    /// What the manifest is to say of the run, once [`finish`](Self::finish) has given its last
-    /// block, and the memory for the next run.
+    /// Returns the run's manifest entry and the memory for the next run. Call it after
+    /// [`finish`](Self::finish) has returned its last block.
     #[must_use]
     pub fn entry(self) -> (ManifestEntry, BuildSpace<'m>) {
         assert!(self.filter.is_empty() && self.items.is_none(), "not finished");

@@ -1,15 +1,13 @@
-//! The manifest: the tree that says which runs there are.
+//! The manifest: the btree that lists the runs of the LSM tree.
 //!
 //! # Invariants
 //!
-//! * A run that was read from the tree has been checked: it can be one of this volume, and its key
-//!   is that of its least item. What doesn't pass is reported with the address of the leaf.
-//! * A [`Change`] is all or nothing: it is described as edits of the tree, which are planned
-//!   together and then made, and with each the [count](count_edit) of runs in its level changes.
-//! * Runs are ranked by [`Rank`]: in level 0 the greater is newer. Runs of the same order don't
-//!   overlap, as they are parts of one merge's output.
-//!
-//! What this module deliberately doesn't know: what is in the runs, and which are to be merged.
+//! * Every run read from the tree has been validated: it fits in the volume, and `first` in its key
+//!   is its smallest item key. A failure is reported with the address of the leaf.
+//! * A [`Change`] is atomic. It is expressed as tree edits that are all planned before any is
+//!   applied, and each edit also updates its level's [run count](count_edit).
+//! * Runs are ordered by [`Rank`]; in level 0, a greater rank is newer. Runs with the same `order`
+//!   do not overlap, because they are outputs of one compaction.
 
 use super::range::{KeyRange, after, before};
 use crate::block::{Cache, Pins};
@@ -23,45 +21,46 @@ use crate::format::run::{INDEX_KEYS, RunBlock};
 use crate::format::{BlockNo, RunId};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Runs that one change may remove and add together. Two updates of the plan are left for what
-/// becomes of their space.
+/// Maximum number of runs that one change removes and adds in total. Two updates of the plan are
+/// left for accounting their space.
 pub const CHANGE_MAX: usize = UPDATES_MAX as usize - 2;
-/// Most blocks that planning a change of this many runs obtains.
+/// Maximum number of blocks pinned while planning a change of this many runs.
 #[must_use]
 pub const fn pins_per_change(runs: u32) -> u32 {
     runs * PINS_PER_UPDATE
 }
 
-/// Which of two runs in level 0 is newer: the greater. Ties are runs that don't overlap.
+/// The age order of runs in level 0: a greater rank is newer. Runs with equal `order` do not
+/// overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    /// Given by the server when it records a run.
+    /// Assigned by the server when it records the run.
     pub order: u64,
-    /// The run's least key.
+    /// The run's smallest key.
     pub first: KeyBytes,
 }
 
 /// A run of the manifest, verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The level it is in, below [`LEVELS`].
+    /// The run's level, less than [`LEVELS`].
     pub level: u8,
-    /// Its order number; of a merged run, that of its newest input.
+    /// The order number. A compaction output inherits that of its newest input.
     pub order: u64,
-    /// What the manifest says of it.
+    /// The manifest entry.
     pub entry: ManifestEntry,
 }
 
 impl Run {
-    /// A run to be added to the manifest. The entry must be one that a
-    /// [`RunBuilder`](super::build::RunBuilder) made, or have been checked.
+    /// Creates a run to add to the manifest. The entry must come from a
+    /// [`RunBuilder`](super::build::RunBuilder) or have been validated.
     #[must_use]
     pub fn new(level: u8, order: u64, entry: ManifestEntry) -> Run {
         assert!(usize::from(level) < LEVELS && entry.range().is_some());
         Run { level, order, entry }
     }
 
-    /// A run as it is told by somebody else, on a volume of so many blocks.
+    /// Validates a run from an untrusted key and entry, for a volume of `volume_blocks` blocks.
     pub fn parse(
         key: &ManifestKey,
         entry: &ManifestEntry,
@@ -83,21 +82,21 @@ impl Run {
         Run::parse(key, entry, volume_blocks).map_err(corrupt)
     }
 
-    /// The run's number.
+    /// The run ID.
     #[must_use]
     pub fn id(&self) -> RunId {
         self.entry.run()
     }
 
-    /// From its least key to its greatest.
+    /// The range from the run's smallest to its largest key.
     #[must_use]
     pub fn range(&self) -> KeyRange {
         let (first, last) = self.entry.range().expect("checked: a run has items");
         KeyRange { first, last }
     }
 
-    /// The keys around this one that it has nothing at, as its ranges say; none if one of them has
-    /// the key.
+    /// The largest range around `key` that lies outside all of the run's zone ranges, or `None` if
+    /// one of them contains the key.
     #[must_use]
     pub fn gap(&self, key: &KeyBytes) -> Option<KeyRange> {
         let mut gap = KeyRange::all();
@@ -114,19 +113,19 @@ impl Run {
         Some(gap)
     }
 
-    /// Its rank among the runs of its level.
+    /// The run's rank within its level.
     #[must_use]
     pub fn rank(&self) -> Rank {
         Rank { order: self.order, first: self.range().first }
     }
 
-    /// Its key in the manifest.
+    /// The run's key in the manifest.
     #[must_use]
     pub fn key(&self) -> ManifestKey {
         key(self.level, &self.rank())
     }
 
-    /// Where its blocks stand.
+    /// The addresses of the run's blocks.
     #[must_use]
     pub fn place(&self) -> RunPlace {
         RunPlace {
@@ -139,7 +138,7 @@ impl Run {
     }
 }
 
-/// Where the blocks of a run stand.
+/// The addresses of a run's blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunPlace {
     run: RunId,
@@ -154,7 +153,7 @@ impl RunPlace {
         RunBlock { blkno: self.start.plus(index.into()), run: self.run, index: index.into() }
     }
 
-    /// The one that is written last.
+    /// The block that is written last, and its type.
     #[must_use]
     pub fn last_block(&self) -> (RunBlock, Magic) {
         match self.filter_blocks {
@@ -163,25 +162,25 @@ impl RunPlace {
         }
     }
 
-    /// How many item blocks it has; at least one.
+    /// Number of item blocks; at least one.
     #[must_use]
     pub fn item_blocks(&self) -> u16 {
         self.item_blocks
     }
 
-    /// How many filter blocks it has; with none, every key may be there.
+    /// Number of filter blocks. A run without any may contain any key.
     #[must_use]
     pub fn filter_blocks(&self) -> u16 {
         self.filter_blocks
     }
 
-    /// How many index blocks it has.
+    /// Number of index blocks.
     #[must_use]
     pub fn index_blocks(&self) -> u16 {
         self.index_blocks
     }
 
-    /// How many keys an index block has.
+    /// Number of keys in the `nth` index block.
     #[must_use]
     pub fn index_keys(&self, nth: u16) -> usize {
         (usize::from(self.item_blocks) - usize::from(nth) * INDEX_KEYS).min(INDEX_KEYS)
@@ -215,7 +214,7 @@ pub fn key(level: u8, rank: &Rank) -> ManifestKey {
     ManifestKey { level, first: rank.first, order: rank.order.into() }
 }
 
-/// The key right behind this one.
+/// The immediate successor of a manifest key.
 #[must_use]
 pub fn key_after(key: &ManifestKey) -> Option<ManifestKey> {
     if let Some(order) = key.order.get().checked_add(1) {
@@ -236,18 +235,18 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// The manifest with this root, on a volume of so many blocks.
+    /// Opens the manifest stored in `tree`, on a volume of `volume_blocks` blocks.
     #[must_use]
     pub fn new(tree: Tree, volume_blocks: u64) -> Manifest {
         Manifest { tree, volume_blocks }
     }
 
-    /// What is wrong with several runs together: told with the address of the root.
+    /// Builds the error for an inconsistency between runs, reported at the tree's root node.
     pub(super) fn corrupt(&self, what: Corruption) -> Error {
         Error::Corrupt { blkno: self.tree.root().node.blkno(), what }
     }
 
-    /// The run with the lowest key from this one on, of any level. Obtains up to
+    /// The first run, of any level, whose key is at least `from`. Pins up to
     /// [`btree::PINS_PER_READ`] blocks.
     pub fn next(
         &self,
@@ -259,8 +258,8 @@ impl Manifest {
         Ok(item.map(|item| Run::open(&item, self.volume_blocks)).transpose()?)
     }
 
-    /// The runs from this key on, as far as the leaf has them that [`next`](Self::next) is in. None
-    /// there: the manifest ends before that.
+    /// The runs from [`next`](Self::next) to the end of its leaf. Empty if the manifest has no run
+    /// at or after `from`.
     pub fn leaf_from<'c>(
         &self,
         from: &ManifestKey,
@@ -272,8 +271,8 @@ impl Manifest {
         Ok(items.map(move |item| Run::open(&item, volume_blocks)))
     }
 
-    /// The run of this level, which is not 0, with the greatest least key up to this one: if any
-    /// run of the level has the key, it is this.
+    /// The last run of `level` (not 0) that starts at or before `at`. It is the only run of the
+    /// level that can contain the key.
     pub fn floor(
         &self,
         level: u8,
@@ -287,8 +286,8 @@ impl Manifest {
         Ok(run.filter(|run| run.level == level))
     }
 
-    /// What [`floor`](Self::floor) finds, and what can be told of the run after it without
-    /// obtaining another block.
+    /// Like [`floor`](Self::floor), but also returns what is known about the following run without
+    /// reading another block.
     pub fn around(
         &self,
         level: u8,
@@ -298,7 +297,7 @@ impl Manifest {
     ) -> Result<(Option<Run>, Ceiling), Stop> {
         let probe = key(level, &Rank { order: u64::MAX, first: *at });
         let parse = |above: &btree::Key| {
-            // What leads to a leaf may be the beginning of a key.
+            // A separator may be only a prefix of a key; pad it with zeros.
             let mut bytes = [0; size_of::<ManifestKey>()];
             match bytes.get_mut(..above.len()) {
                 Some(start) => start.copy_from_slice(above),
@@ -316,7 +315,7 @@ impl Manifest {
         Ok((run.filter(|run| run.level == level), ceiling))
     }
 
-    /// Obtains the tree's root and this child of it. Whether there is one.
+    /// Pins the tree's root node and its child number `child`. Returns whether that child exists.
     pub fn has_upper(
         &self,
         child: usize,
@@ -326,7 +325,7 @@ impl Manifest {
         self.tree.has_upper(child, cache, pins)
     }
 
-    /// The last level that has a run.
+    /// The deepest level that has a run.
     pub fn deepest(&self, cache: &mut Cache<'_>, pins: &mut Pins<'_>) -> Result<Option<u8>, Stop> {
         let item = self.tree.last(cache, pins)?;
         let run = item.map(|item| Run::open(&item, self.volume_blocks)).transpose()?;
@@ -334,44 +333,44 @@ impl Manifest {
     }
 }
 
-/// What is known of the run that comes after a key, in this level or another.
+/// The known bound on the first run after a key, in any level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ceiling {
-    /// This is its key.
+    /// The run has exactly this key.
     At(ManifestKey),
-    /// Its key is not below this one, if there is one.
+    /// If there is such a run, its key is at least this one.
     From(ManifestKey),
-    /// There is none.
+    /// There is no such run.
     Nothing,
 }
 
-/// Keeps count of the runs in each level, of which one was edited.
+/// Updates the per-level run counts for one edit.
 pub fn count_edit(key: &ManifestKey, edit: &Edit<'_>, level_runs: &mut [u64; LEVELS]) {
     let count = &mut level_runs[usize::from(key.level)];
-    // A count that a root got wrong is not worth a halt: merging is all it decides.
+    // Saturate if the root's count was wrong: it only steers compaction, so do not panic.
     match edit {
         Edit::Insert(_) => *count = count.saturating_add(1),
         Edit::Delete => *count = count.saturating_sub(1),
         Edit::Replace(_) => {}
-        Edit::Put(_) => unreachable!("of a run it is known whether it is there"),
+        Edit::Put(_) => unreachable!("manifest edits never use Put"),
     }
 }
 
-/// Runs that go and runs that come, at once.
+/// An atomic removal and addition of runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Change<'a> {
-    /// These are in the manifest. [`Error::NotFound`] if one isn't.
+    /// Runs to remove. Fails with [`Error::NotFound`] if one is not in the manifest.
     pub remove: &'a [Run],
-    /// These are not, or are among those removed. [`Error::Exists`] if one is.
+    /// Runs to add. Fails with [`Error::Exists`] if one is in the manifest and not in `remove`.
     pub add: &'a [Run],
 }
 
 impl<'a> Change<'a> {
-    /// What becomes of which keys: at most [`CHANGE_MAX`] edits. Planning them obtains up to
+    /// The tree edits of this change: at most [`CHANGE_MAX`]. Planning them pins up to
     /// [`pins_per_change`] blocks.
     pub fn edits(&self) -> impl Iterator<Item = (ManifestKey, Edit<'a>)> {
-        let gone = self.gone().map(|run| (run.key(), Edit::Delete));
-        gone.chain(self.add.iter().map(|run| {
+        let deletes = self.deleted().map(|run| (run.key(), Edit::Delete));
+        deletes.chain(self.add.iter().map(|run| {
             let (key, value) = (run.key(), run.entry.as_bytes());
             let edit =
                 if self.is_replaced(&key) { Edit::Replace(value) } else { Edit::Insert(value) };
@@ -379,8 +378,8 @@ impl<'a> Change<'a> {
         }))
     }
 
-    /// Those removed whose place none takes.
-    fn gone(&self) -> impl Iterator<Item = &'a Run> {
+    /// The removed runs that are not replaced by an added run with the same key.
+    fn deleted(&self) -> impl Iterator<Item = &'a Run> {
         self.remove.iter().filter(|old| self.add.iter().all(|new| new.key() != old.key()))
     }
 

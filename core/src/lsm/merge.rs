@@ -1,4 +1,4 @@
-//! Merging: several runs become others, in which each key is left with its newest version.
+//! The k-way merge of a compaction, which keeps only the newest version of each key.
 //!
 //! ```text
 //!          begin                     all items taken             the last block is out
@@ -10,19 +10,19 @@
 //!
 //! # Invariants
 //!
-//! * Nothing of a merge can be seen before its [`change`](Merge::change) is applied, so it may be
+//! * A merge has no visible effect until its [`change`](Merge::change) is applied, so it can be
 //!   abandoned at any point.
-//! * Inputs are ordered: the newer a run, the earlier it stands; the runs of the level below come
-//!   last, and they are disjoint. Of several items with one key the first input's counts.
-//! * A tombstone is left out only if whoever chose the inputs knows that nothing older lies below.
-//! * Keys behind the *tail's* start stay in the level they come from, tombstones with them; what is
-//!   merged down ends there, before the next run of the level below.
-//! * An output has at most as many blocks as its extent. The outputs of a level are disjoint.
-//! * A step obtains at most one block of each input, and keeps the place it has got to in numbers:
-//!   it needs no block to be still there.
+//! * `inputs` holds the upper runs from newest to oldest, followed by the disjoint runs of the
+//!   target level. For equal keys, the earliest input wins.
+//! * Tombstones are dropped only with `drop_tombstones`, which the picker sets if no older version
+//!   can exist in a deeper level.
+//! * Keys after `tail_after` (the *tail*) stay in their source level, including tombstones. The
+//!   output for the target level ends there, before the next run of that level.
+//! * An output fits in its extent. The outputs of one level are disjoint.
+//! * A step pins at most one block per source and saves its position as indexes in `sources`, so no
+//!   block has to stay cached between steps.
 //!
-//! What this module deliberately doesn't know: what to merge, where space comes from, and who
-//! writes.
+//! The caller picks the inputs, supplies the output space and performs the writes.
 
 use super::build::{BuildSpace, FILTER_BLOCKS_MAX, Refused, RunBuilder, Sealed, filter_blocks};
 use super::choose::{Choice, LOWERS_MAX, UPPERS_MAX};
@@ -38,59 +38,59 @@ use crate::format::{Block, RunId};
 use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 
-/// Most blocks that a step of a merge obtains.
+/// Maximum number of blocks that one merge step pins.
 pub const PINS_PER_MERGE: u32 = UPPERS_MAX as u32 + 1;
-/// Memory that a merge can hold: the filter of a run, a block of items, and some to spare, so that
-/// blocks can be written while others are filled.
+/// Maximum number of buffers that a merge can hold: a run's filter, an item block, and spares so
+/// that blocks can be written while others are filled.
 pub const POOL_MAX: usize = FILTER_BLOCKS_MAX + 6;
-/// With less memory a merge comes to a halt.
+/// Minimum number of buffers; with fewer, a merge stalls.
 pub const POOL_MIN: usize = FILTER_BLOCKS_MAX + 2;
 const INPUTS_MAX: usize = UPPERS_MAX + LOWERS_MAX;
 
-/// What a merge needs next.
+/// The next action that a merge needs from its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Progress {
-    /// Another step.
+    /// Call [`Merge::step`] again.
     Step,
-    /// That [`Merge::poll_write`] is called until it answers `None`, then another step.
+    /// Call [`Merge::poll_write`] until it returns `None`, then step again.
     Write,
-    /// Memory: [`Merge::give_block`], for instance once a write has completed.
+    /// Supply a buffer with [`Merge::give_block`], for instance once a write has completed.
     Block,
-    /// Space for another run: [`Merge::give_space`].
+    /// Supply an extent for another output run with [`Merge::give_space`].
     Space,
-    /// That its [`Merge::change`] is made, once all writes have completed and are flushed.
+    /// Apply [`Merge::change`] once all writes have completed and are flushed.
     Change,
 }
 
-/// No more space can be used by this merge.
+/// Error: the merge already has the maximum number of output extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OutputsFull;
 
-/// Runs that are read one after the other, their items in the order of keys.
+/// A cursor over consecutive input runs whose items are in key order.
 #[derive(Debug, Clone, Copy)]
 struct Source {
-    /// Which of the inputs is being read, and where its last one ends.
+    /// The index in `inputs` of the current run, and the index after the source's last run.
     input: usize,
     end: usize,
-    /// The next item.
+    /// The position of the next item.
     block: u16,
     item: u16,
 }
 
-/// A key as numbers of the same order.
+/// A key as a pair of integers with the same ordering.
 type Order = (u128, u128);
 
-/// No key is behind this one.
+/// A `tail_after` that no key exceeds.
 const NO_TAIL: Order = (u128::MAX, u128::MAX);
 
 /// The next item of a source.
 struct Head<'c> {
-    /// Which of the sources, and the items of its present block.
+    /// The index of the source, and the items of its current block.
     source: usize,
     items: Items<'c>,
     item: (&'c KeyBytes, Value<'c>),
-    /// The item's key, which is compared with those of all other sources.
+    /// The item's key, in the form used to compare sources.
     order: Order,
 }
 
@@ -102,22 +102,22 @@ enum Phase {
     Done,
 }
 
-/// See the module. Carved once, and used for one merge after the other.
+/// The state of a merge. Carved once and reused for successive compactions.
 pub struct Merge<'m> {
     volume: Volume,
     filter_key: [u8; 16],
     phase: Phase,
     inputs: Vec<Run, INPUTS_MAX>,
     sources: Vec<Source, { UPPERS_MAX + 1 }>,
-    /// The level of the inputs on top, that merged into, and the order of the newest input.
+    /// The source level, the target level, and the order number of the newest input.
     level: u8,
     target: u8,
     order: u64,
-    /// What comes behind this key is the tail.
+    /// Keys after this one form the tail.
     tail_after: Order,
     in_tail: bool,
     drop_tombstones: bool,
-    /// The last key taken; 0 before the first.
+    /// The last key consumed; 0 before the first.
     last: Order,
     grants: Vec<(RunId, Extent), CHANGE_MAX>,
     grants_used: usize,
@@ -130,7 +130,7 @@ pub struct Merge<'m> {
 }
 
 impl<'m> Merge<'m> {
-    /// Carves a merge, without the memory for blocks. `filter_key` is the volume's `name_key`.
+    /// Carves a merge without block buffers. `filter_key` is the volume's `name_key`.
     pub fn carve(
         arena: &mut Arena<'m>,
         volume: &Volume,
@@ -139,7 +139,7 @@ impl<'m> Merge<'m> {
         Ok(Merge::new(BuildSpace::carve(arena)?, volume, filter_key))
     }
 
-    /// The same, to be made where it is to stay: it is large.
+    /// Like [`carve`](Self::carve), but infallible, so that this large value can be built in place.
     #[must_use]
     pub fn new(space: BuildSpace<'m>, volume: &Volume, filter_key: &[u8; 16]) -> Merge<'m> {
         Merge {
@@ -166,13 +166,16 @@ impl<'m> Merge<'m> {
         }
     }
 
-    /// Starts to merge what was chosen.
+    /// Starts merging the runs of `choice`.
     pub fn begin(&mut self, choice: &Choice) {
-        assert!(self.builder.is_none() && self.sealed.is_none(), "the merge before was not ended");
+        assert!(
+            self.builder.is_none() && self.sealed.is_none(),
+            "the previous merge has not ended"
+        );
         self.inputs.clear();
         self.sources.clear();
         for run in choice.uppers.iter().chain(&choice.lowers) {
-            self.inputs.push(*run).expect("as many as can be chosen");
+            self.inputs.push(*run).expect("the picker's limits fit");
         }
         let uppers = choice.uppers.len();
         self.inputs[..uppers].sort_unstable_by_key(|run| core::cmp::Reverse(run.rank()));
@@ -184,7 +187,12 @@ impl<'m> Merge<'m> {
         if !choice.lowers.is_empty() {
             self.sources.extend([source(uppers, self.inputs.len())]);
         }
-        self.order = choice.uppers.iter().map(|run| run.order).max().expect("something to merge");
+        self.order = choice
+            .uppers
+            .iter()
+            .map(|run| run.order)
+            .max()
+            .expect("a merge has at least one upper run");
         (self.level, self.target) = (choice.uppers[0].level, choice.target);
         self.tail_after = choice.tail_after.map_or(NO_TAIL, |after| after.numbers());
         self.in_tail = false;
@@ -195,18 +203,18 @@ impl<'m> Merge<'m> {
         self.grants_used = 0;
     }
 
-    /// Gives the merge memory.
+    /// Adds a buffer to the merge's pool.
     pub fn give_block(&mut self, block: &'m mut Block) {
         self.pool.push(block).map_err(drop).expect("more memory than a merge can hold");
     }
 
-    /// Takes back memory that isn't in use.
+    /// Removes an unused buffer from the pool.
     pub fn take_block(&mut self) -> Option<&'m mut Block> {
         self.pool.pop()
     }
 
-    /// Gives the merge space for a run of this number: at most a segment. Shorter extents make
-    /// shorter runs, of which a merge can't have more than [`CHANGE_MAX`], its inputs counted.
+    /// Supplies an extent of at most one segment for the output run `run`. Shorter extents produce
+    /// more runs, and inputs and outputs together cannot exceed [`CHANGE_MAX`].
     pub fn give_space(&mut self, run: RunId, extent: Extent) -> Result<(), OutputsFull> {
         assert!(extent.len() <= SEGMENT_BLOCKS);
         if self.inputs.len() + self.grants.len() >= CHANGE_MAX {
@@ -215,15 +223,15 @@ impl<'m> Merge<'m> {
         self.grants.push((run, extent)).map_err(|_| OutputsFull)
     }
 
-    /// The next block to be written. Its memory comes back by [`give_block`](Self::give_block).
+    /// The next block to write. Return its buffer with [`give_block`](Self::give_block).
     pub fn poll_write(&mut self) -> Option<Sealed<'m>> {
         self.sealed.take()
     }
 
-    /// Goes on merging: `budget` items at the most.
+    /// Merges at most `budget` more items.
     ///
-    /// Stops like any restartable function, and fails if an input can't be read: then it is to be
-    /// [abandoned](Self::abandon).
+    /// Restartable: may stop to wait for a block. If it fails because an input cannot be read, the
+    /// caller must [abandon](Self::abandon) the merge.
     pub fn step(
         &mut self,
         budget: u32,
@@ -240,7 +248,7 @@ impl<'m> Merge<'m> {
         }
     }
 
-    /// What is to change in the manifest when the merge is done.
+    /// The manifest change of a completed merge.
     #[must_use]
     pub fn change(&self) -> Change<'_> {
         assert!(self.phase == Phase::Done, "the merge is not done");
@@ -253,7 +261,8 @@ impl<'m> Merge<'m> {
         &self.inputs
     }
 
-    /// Blocks that were given for runs and are not part of any: all, until the merge is done.
+    /// The supplied blocks that belong to no output run. Until the merge is done, that is all of
+    /// them.
     pub fn unused(&self) -> impl Iterator<Item = Extent> {
         self.grants.iter().filter_map(|(run, extent)| {
             let output = self.outputs.iter().find(|output| output.id() == *run);
@@ -264,8 +273,8 @@ impl<'m> Merge<'m> {
         })
     }
 
-    /// Gives up. What has been written means nothing. The space may be written until the last write
-    /// has completed.
+    /// Aborts the merge; its output is garbage. The caller must not reuse the space until the last
+    /// write has completed.
     pub fn abandon(&mut self) {
         self.drop_builder();
         if let Some(sealed) = self.sealed.take() {
@@ -283,7 +292,7 @@ impl<'m> Merge<'m> {
         }
     }
 
-    /// Takes items until a block of an input ends, the budget does, or something is missing.
+    /// Consumes items until an input block ends, the budget is spent, or a resource is needed.
     fn merge(
         &mut self,
         budget: u32,
@@ -311,7 +320,7 @@ impl<'m> Merge<'m> {
         let mut left = budget;
         while left > 0 {
             let (first, others) = least(&heads);
-            // As long as its keys are below those of all others, they needn't be looked at.
+            // While this source's keys are below all others, skip comparing the other sources.
             loop {
                 let Head { item: (key, value), order, .. } = heads[first];
                 if let Some(progress) = self.take(order, key, &value) {
@@ -320,7 +329,7 @@ impl<'m> Merge<'m> {
                 (self.last, left) = (order, left - 1);
                 let mut block_ends = self.advance(&mut heads[first]);
                 if order == others {
-                    // The first has gone on, or is at its block's end: older versions come behind.
+                    // Skip older versions of the key, which can only be in later sources.
                     let older = heads[first + 1..].iter_mut().filter(|head| head.order == order);
                     older.for_each(|head| block_ends |= self.advance(head));
                 }
@@ -335,8 +344,8 @@ impl<'m> Merge<'m> {
         Ok(Progress::Step)
     }
 
-    /// The next item of a source, which is in this block. Checksums say who wrote a block, not that
-    /// it was right: so whether the keys from there on can be there.
+    /// Returns the next item of a source from `block`. A valid checksum does not prove valid
+    /// contents, so this also checks that the keys ascend and lie within the run's range.
     fn head<'c>(&self, number: usize, block: &'c Block) -> Result<Head<'c>, Error> {
         let source = &self.sources[number];
         let run = &self.inputs[source.input];
@@ -354,7 +363,7 @@ impl<'m> Merge<'m> {
         Err(Error::Corrupt { blkno: run.place().items(source.block).blkno, what })
     }
 
-    /// Takes one item, or says what is missing for that.
+    /// Consumes one item, or returns what is needed before it can be consumed.
     fn take(&mut self, order: Order, key: &KeyBytes, value: &Value<'_>) -> Option<Progress> {
         if !self.in_tail && order > self.tail_after {
             if self.builder.is_some() {
@@ -390,7 +399,7 @@ impl<'m> Merge<'m> {
         }
     }
 
-    /// Starts the next output, or says what is missing for that.
+    /// Starts the next output run, or returns the resource that is missing.
     fn start_output(&mut self) -> Option<Progress> {
         let Some(&(run, extent)) = self.grants.get(self.grants_used) else {
             return Some(Progress::Space);
@@ -415,7 +424,7 @@ impl<'m> Merge<'m> {
         None
     }
 
-    /// Moves a source behind its present item. Whether that was the last of its block.
+    /// Advances a source past its current item. Returns whether that was the last of its block.
     fn advance(&mut self, head: &mut Head<'_>) -> bool {
         let source = &mut self.sources[head.source];
         source.item += 1;
@@ -431,7 +440,7 @@ impl<'m> Merge<'m> {
         true
     }
 
-    /// All items have been taken.
+    /// Handles the end of all inputs.
     fn end(&mut self) -> Progress {
         if self.builder.is_some() {
             return self.begin_finishing();
@@ -440,8 +449,8 @@ impl<'m> Merge<'m> {
         Progress::Change
     }
 
-    /// The output has all its items. Often these are far fewer than the inputs had: what was
-    /// deleted is gone, and what hid it.
+    /// Starts finishing the current output. Its filter is trimmed, because dropping deleted items
+    /// and their tombstones often leaves far fewer items than the inputs had.
     fn begin_finishing(&mut self) -> Progress {
         let builder = self.builder.as_mut().expect("an output was begun");
         builder.trim().into_iter().for_each(|block| self.give_block(block));
@@ -449,7 +458,7 @@ impl<'m> Merge<'m> {
         Progress::Step
     }
 
-    /// Gives out the next block of what completes an output.
+    /// Produces the next of the output's remaining blocks.
     fn finish(&mut self) -> Progress {
         let Some(block) = self.pool.pop() else { return Progress::Block };
         let builder = self.builder.as_mut().expect("an output is being finished");
@@ -461,7 +470,7 @@ impl<'m> Merge<'m> {
             self.sealed = sealed;
             return Progress::Write;
         }
-        let (entry, space) = self.builder.take().expect("it was there").entry();
+        let (entry, space) = self.builder.take().expect("checked above").entry();
         self.space = Some(space);
         let level = if self.in_tail { self.level } else { self.target };
         self.outputs.push(Run::new(level, self.order, entry)).expect("no more than were granted");
@@ -470,8 +479,8 @@ impl<'m> Merge<'m> {
     }
 }
 
-/// Which source has the least key, the first of them if there are several, and the least key of all
-/// others.
+/// Returns the index of the first head with the smallest key, and the smallest key of all other
+/// heads.
 fn least(heads: &[Head<'_>]) -> (usize, Order) {
     let (mut first, mut others) = (0, (u128::MAX, u128::MAX));
     for (at, head) in heads.iter().enumerate().skip(1) {

@@ -1,15 +1,13 @@
-//! Ranges of keys, both ends part of them.
-//!
-//! What this module deliberately doesn't know: which keys are those of items.
+//! Inclusive ranges of encoded keys.
 
 use crate::format::key::{FsKind, Key, KeyBytes, Zone};
 
-/// All keys from one to another.
+/// An inclusive range of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The least.
+    /// The smallest key.
     pub first: KeyBytes,
-    /// The greatest. Not below `first`.
+    /// The largest key; at least `first`.
     pub last: KeyBytes,
 }
 
@@ -20,46 +18,47 @@ impl KeyRange {
         KeyRange { first: Key::MIN.into(), last: Key::MAX.into() }
     }
 
-    /// Whether the key is in it.
+    /// Whether the range contains the key.
     #[must_use]
     pub fn contains(&self, key: &KeyBytes) -> bool {
         self.first <= *key && *key <= self.last
     }
 
-    /// Whether a key is in both.
+    /// Whether the ranges have a key in common.
     #[must_use]
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// What is in both, if anything.
+    /// The intersection of the ranges, if it is not empty.
     #[must_use]
     pub fn common(&self, other: &KeyRange) -> Option<KeyRange> {
         let (first, last) = (self.first.max(other.first), self.last.min(other.last));
         (first <= last).then_some(KeyRange { first, last })
     }
 
-    /// The least range that has all of both.
+    /// The smallest range that contains both.
     #[must_use]
     pub fn hull(&self, other: &KeyRange) -> KeyRange {
         KeyRange { first: self.first.min(other.first), last: self.last.max(other.last) }
     }
 }
 
-/// The key right behind this one.
+/// The immediate successor of a key.
 #[must_use]
 pub fn after(key: &KeyBytes) -> Option<KeyBytes> {
     Key::from(*key).next().map(KeyBytes::from)
 }
 
-/// The key right before this one.
+/// The immediate predecessor of a key.
 #[must_use]
 pub fn before(key: &KeyBytes) -> Option<KeyBytes> {
     Key::from(*key).prev().map(KeyBytes::from)
 }
 
-/// The keys around this one of which a filter says the same: when it denies this key, none of them
-/// is in the run. See [`filter_hash`](crate::format::run::filter_hash).
+/// The range of keys around `key` that have the same
+/// [`filter_hash`](crate::format::run::filter_hash). If a run's filter excludes `key`, the run has
+/// no key in this range.
 #[must_use]
 pub fn filter_class(key: &KeyBytes) -> KeyRange {
     const XATTR: u8 = FsKind::Xattr as u8;
@@ -88,7 +87,7 @@ mod tests {
     use crate::format::run::filter_hash;
 
     #[test]
-    fn a_class_ends_where_the_hash_changes() {
+    fn filter_class_ends_where_the_hash_changes() {
         let secret = [7; 16];
         for zone in 1..=4 {
             for kind in [0, 1, 2, 3, 4, 7, 255] {

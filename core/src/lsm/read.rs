@@ -1,4 +1,4 @@
-//! Reading: everything the log-structured tree has in a range around a key, as of one root.
+//! Lookups: reading all items in a range around a key, as of one root.
 //!
 //! ```text
 //!        begin                     all probed                      all probed
@@ -8,44 +8,44 @@
 //!                older runs are left                               no deeper level: Done
 //! ```
 //!
-//! A fill goes from newer runs to older ones and puts what each has into a [`Window`] around the
-//! key. Each run makes the window narrower: to that part of it in which everything the run has is
-//! in the window. So at the end the window says exactly what there is in its range.
+//! A *fill* visits runs from newest to oldest and adds their items to a [`Window`] around the key.
+//! Each run narrows the window to the range in which all of that run's items have been added. At
+//! the end the window therefore holds exactly the items in its range.
 //!
-//! # What is known of a run after looking at it
+//! # Bounds from probing a run
 //!
-//! * Its manifest entry says that keys outside its range (level 0: outside its range in each zone)
-//!   are not in it.
-//! * Its filter, if it denies the key, says that none of [`filter_class`] is.
-//! * Its index says between which keys all that it has stands in one item block: from the block's
-//!   first key to just before the next block's first, and from there to either end of all keys at
-//!   the run's ends.
+//! * The manifest entry excludes keys outside the run's range (in level 0, outside its range in
+//!   each zone).
+//! * If the Bloom filter excludes the key, it excludes the key's whole [`filter_class`].
+//! * The index gives the range that one item block covers: from the block's first key to just
+//!   before the next block's first key. The run's first and last blocks extend to the ends of the
+//!   key space.
 //!
-//! A level below 0 is looked at in the same way: the run that holds the key, or the gap it lies in,
-//! ends where the next run begins, or where the manifest's leaf ends that would have to say so.
+//! Deeper levels work the same way. The run that contains the key, or the gap in which the key
+//! lies, extends to the start of the next run, or to the end of the manifest leaf if the next run
+//! is in another leaf.
 //!
-//! # What is not read
+//! # Reads that are avoided
 //!
-//! * Another leaf of the manifest, by a [`Reach::Point`] fill, only to see how far a gap goes.
-//! * The filter of the deepest level's run, unless a name is looked for. Who has an inode's number
-//!   looks for what there is: if no other level had it, it is there, and the filter, the largest of
-//!   all, would say no more than that.
-//! * The first of a run's two index blocks, if the key is more likely in the second.
+//! * A [`Reach::Point`] fill does not read another manifest leaf just to find the end of a gap.
+//! * The filter of the deepest level's run is skipped, except in lookups by name. A lookup by inode
+//!   number usually targets an item that exists. If no other level has the item, it is in this run,
+//!   and the filter, the largest of all, would only confirm that.
+//! * The first of a run's two index blocks is skipped if the key is more likely in the second.
 //!
 //! # Invariants
 //!
-//! * Of the runs looked at so far, each is newer than each of the rest; and the window has exactly
-//!   the newest versions, among them, of the keys in its range.
-//! * The window always has its key in it, so it is never empty and each fill gets on.
-//! * A run is looked at as a whole, after all blocks that takes have been obtained, or not at all.
-//!   What has been looked at needs no blocks any more: a unit of work obtains at most
-//!   [`PINS_PER_FILL`] blocks, and drops them all at its end.
-//! * Level 0 may have any number of runs: they are collected [`WIDTH`] at a time, the newest first.
-//! * A fill belongs to one root. When blocks of that root's runs are used for something else,
-//!   their headers tell, and the fill fails with an error that [`is_stale`] recognizes: the caller
-//!   starts over with a newer root.
-//!
-//! What this module deliberately doesn't know: locks, what items mean, and where roots come from.
+//! * Every run probed so far is newer than every remaining run. For each key in its range, `window`
+//!   holds exactly the newest version among the probed runs.
+//! * `window` always contains its key, so its range is never empty and every fill makes progress.
+//! * A run is probed atomically, once all the blocks needed are pinned, and needs no blocks
+//!   afterwards. One unit of work pins at most [`PINS_PER_FILL`] blocks and releases them all at
+//!   its end.
+//! * Level 0 may have any number of runs. They are collected into `batch`, [`WIDTH`] at a time and
+//!   newest first.
+//! * A fill reads one root. If blocks of that root's runs have been reused, their headers fail
+//!   verification and the fill returns an error that [`is_stale`] recognizes. The caller then
+//!   retries with a newer root.
 
 use super::manifest::{self, Ceiling, Manifest, Rank, Run, RunPlace};
 use super::range::{KeyRange, after, before, filter_class};
@@ -65,79 +65,80 @@ use crate::node::More;
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// Runs of level 0 that are collected at a time.
+/// Number of level-0 runs collected per batch.
 pub const WIDTH: usize = 8;
-/// Most blocks that a step of a fill obtains and must keep while it waits: two walks of the
-/// manifest. What one run takes (a filter block, two index blocks, an item block) is less.
+/// Maximum number of blocks that a step keeps pinned while it waits: two manifest lookups. Probing
+/// a run needs fewer (a filter block, two index blocks and an item block).
 pub const PINS_PER_FILL: u32 = 2 * PINS_PER_READ;
-/// Runs that a [`Reach::Wide`] fill reads although the key is not between their ends.
+/// Maximum number of runs that a [`Reach::Wide`] fill reads although their range does not contain
+/// the key.
 const EXTRAS_MAX: u32 = 16;
 
-/// How far a fill goes.
+/// The extent of a fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// To the key with as few reads as can be: runs whose filter denies the key are not read.
+    /// Finds the key with as few reads as possible, skipping runs whose filter excludes it.
     Point,
-    /// As far as the window and one block of each run reach.
+    /// Covers as wide a range as the window and one block of each run allow.
     Wide,
 }
 
-/// A run that is to be looked at.
+/// A run to be probed.
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
     rank: Rank,
     place: RunPlace,
-    /// From its least key to its greatest, in the key's zone.
+    /// The range of the run's keys in the zone of the window's key.
     range: KeyRange,
-    /// Where what the run doesn't have is not there.
+    /// The range for which this run is authoritative: its level has no other items there.
     scope: KeyRange,
-    /// There are no runs below its level.
+    /// Whether the run is in the deepest non-empty level.
     deepest: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Going through the manifest's entries of level 0.
+    /// Scanning the manifest's level-0 entries.
     Collect,
-    /// Looking at the runs collected, then at what is below this level.
+    /// Probing the collected runs of this level before descending.
     Probe(u8),
-    /// Looking for the run of this level, which is not 0.
+    /// Searching for the relevant run of this level, which is not 0.
     Below(u8),
     Done,
 }
 
-/// See the module. Carved once, and used for one range after the other.
+/// The state of a lookup. Carved once and reused for successive lookups.
 #[derive(Debug)]
 pub struct Fill<'m> {
     manifest: Manifest,
-    /// Runs that are newer than all of the manifest, oldest first.
+    /// Runs that are newer than all runs in the manifest, oldest first.
     overlay: &'m [ManifestEntry],
     filter_key: [u8; 16],
     window: Window<'m>,
-    /// By what filters know the window's key.
+    /// The filter hash of the window's key.
     hash: u64,
     reach: Reach,
     phase: Phase,
-    /// Where the walk through level 0 goes on.
+    /// The manifest key at which the scan of level 0 resumes.
     cursor: ManifestKey,
-    /// Runs of level 0 of this rank or a higher one have been looked at.
+    /// Level-0 runs of this rank or higher have already been probed.
     below: Option<Rank>,
-    /// The last level of this manifest that has a run, once that matters.
+    /// The manifest's deepest non-empty level, looked up on first use.
     deepest: Option<u8>,
-    /// What has been collected: the oldest first.
+    /// The collected runs, oldest first.
     batch: Vec<Candidate, WIDTH>,
-    /// More runs were found than the batch takes.
+    /// More runs were found than fit in the batch.
     overflowed: bool,
-    /// The cache knows what the batch will be asked for.
+    /// Prefetch hints have been issued for the batch.
     hinted: bool,
     extras: u32,
     reads: u32,
-    /// The last key of a search, if this is one.
-    sought: Option<KeyBytes>,
+    /// The last key of the search range, if this fill is a search.
+    search_end: Option<KeyBytes>,
 }
 
-/// Whether the error may come from a root that is out of date: something else stands where the root
-/// says that a block is.
+/// Whether the error may be caused by a stale root: a block that the root refers to has been
+/// reused.
 #[must_use]
 pub fn is_stale(error: &Error) -> bool {
     match error {
@@ -174,31 +175,31 @@ impl<'m> Fill<'m> {
             hinted: false,
             extras: 0,
             reads: 0,
-            sought: None,
+            search_end: None,
         })
     }
 
-    /// Reads these runs from now on as the newest of level 0, the last one first.
+    /// Treats `runs` (oldest first) as the newest runs of level 0 in all later fills.
     pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
         self.overlay = runs;
     }
 
-    /// Starts to read around a key in this range, from the runs of this root.
+    /// Starts a fill around `key`, limited to `range`, on the runs of `manifest`.
     pub fn begin(&mut self, manifest: &Manifest, key: &KeyBytes, range: &KeyRange, reach: Reach) {
-        self.adopt(manifest);
-        self.sought = None;
+        self.set_manifest(manifest);
+        self.search_end = None;
         self.start(key, range, reach);
     }
 
-    /// Starts to look for the first item of this range: one wide fill behind the other, until there
-    /// is an item in the window or the range has ended.
+    /// Starts a search for the first item in `range`. It runs consecutive wide fills until the
+    /// window holds an item or the range is exhausted.
     pub fn begin_search(&mut self, manifest: &Manifest, range: &KeyRange) {
-        self.adopt(manifest);
-        self.sought = Some(range.last);
+        self.set_manifest(manifest);
+        self.search_end = Some(range.last);
         self.start(&range.first, range, Reach::Wide);
     }
 
-    fn adopt(&mut self, manifest: &Manifest) {
+    fn set_manifest(&mut self, manifest: &Manifest) {
         if self.manifest != *manifest {
             (self.manifest, self.deepest) = (*manifest, None);
         }
@@ -214,10 +215,10 @@ impl<'m> Fill<'m> {
         self.batch.clear();
     }
 
-    /// Goes on reading: `budget` leaves of the manifest or runs at the most. When there is no more
-    /// to do, [`window`](Self::window) says what there is.
+    /// Processes at most `budget` more manifest leaves or runs. Once it returns [`More::No`],
+    /// [`window`](Self::window) holds the result.
     ///
-    /// Stops like any restartable function; what has been found out until then is kept.
+    /// Restartable: may stop to wait for a block, and keeps its progress.
     pub fn step(
         &mut self,
         budget: u32,
@@ -240,20 +241,19 @@ impl<'m> Fill<'m> {
         Ok(if self.phase == Phase::Done { More::No } else { More::Yes })
     }
 
-    /// What was found: when the fill is done, these are the items there are in the window's range,
-    /// and there are no others.
+    /// The result. When the fill is done, the window holds exactly the items in its range.
     #[must_use]
     pub fn window(&self) -> &Window<'m> {
         &self.window
     }
 
-    /// How often the fill has waited for a block.
+    /// Number of times that the fill has waited for a block.
     #[must_use]
     pub fn reads(&self) -> u32 {
         self.reads
     }
 
-    /// The item of the key, when the fill is done.
+    /// The value of the window's key, once the fill is done.
     #[must_use]
     pub fn found(&self) -> Option<&[u8]> {
         let at = self.window.search(self.window.key()).ok()?;
@@ -263,7 +263,7 @@ impl<'m> Fill<'m> {
         }
     }
 
-    /// The first item of the window: of a search, what was looked for.
+    /// The first item of the window, which is the result of a search.
     #[must_use]
     pub fn first(&self) -> Option<(&KeyBytes, &[u8])> {
         if self.window.is_empty() {
@@ -284,7 +284,7 @@ impl<'m> Fill<'m> {
         }
     }
 
-    /// Looks at the next entries of level 0, as many as one leaf has.
+    /// Scans the next level-0 entries, up to the end of one manifest leaf.
     fn collect(&mut self, cache: &mut Cache<'_>, pins: &mut Pins<'_>) -> Result<(), Stop> {
         let manifest = self.manifest;
         let mut next = None;
@@ -309,7 +309,8 @@ impl<'m> Fill<'m> {
         Ok(())
     }
 
-    /// Notes a run of level 0 if it must be looked at, and else what its ranges say.
+    /// Adds a level-0 run to the batch if it must be probed, and otherwise narrows the window to
+    /// exclude its ranges.
     fn consider(&mut self, run: &Run) {
         if self.below.is_some_and(|below| run.rank() >= below) {
             return;
@@ -328,12 +329,12 @@ impl<'m> Fill<'m> {
             }
             self.extras += u32::from(!range.contains(&key));
             let (rank, place, scope) = (run.rank(), run.place(), KeyRange::all());
-            self.enlist(Candidate { rank, place, range, scope, deepest: false });
+            self.add_to_batch(Candidate { rank, place, range, scope, deepest: false });
         }
     }
 
-    /// Adds a run to the batch, in which the newest have precedence.
-    fn enlist(&mut self, candidate: Candidate) {
+    /// Adds a run to the batch. If the batch is full, the oldest run is left out.
+    fn add_to_batch(&mut self, candidate: Candidate) {
         let at = self.batch.partition_point(|other| other.rank < candidate.rank);
         if self.batch.is_full() {
             self.overflowed = true;
@@ -346,7 +347,7 @@ impl<'m> Fill<'m> {
         self.batch.insert(at, candidate).map_err(drop).expect("there is room");
     }
 
-    /// Looks at the newest run of the batch, or goes on when there is none.
+    /// Probes the newest run of the batch, and moves on when the batch is empty.
     fn probe_next(
         &mut self,
         level: u8,
@@ -378,7 +379,7 @@ impl<'m> Fill<'m> {
         Ok(())
     }
 
-    /// Lets the cache read at once what each run of the batch will be asked for first.
+    /// Prefetches the first block needed from each run of the batch.
     fn hint(&self, cache: &mut Cache<'_>) {
         for run in self.batch.iter().rev() {
             match self.filter_of(run) {
@@ -403,7 +404,7 @@ impl<'m> Fill<'m> {
         self.window.drop_tombstones();
         self.batch.clear();
         self.phase = Phase::Done;
-        if let Some(end) = self.sought
+        if let Some(end) = self.search_end
             && self.window.is_empty()
             && self.window.range().last < end
         {
@@ -412,7 +413,7 @@ impl<'m> Fill<'m> {
         }
     }
 
-    /// Finds the run of a level that holds the key, or the gap between two that the key is in.
+    /// Finds the run of `level` that contains the key, or the gap between runs in which it lies.
     fn enter_level(
         &mut self,
         level: u8,
@@ -447,7 +448,7 @@ impl<'m> Fill<'m> {
         if let Some(run) = &floor {
             let Some(gap) = run.gap(&key) else {
                 scope.first = run.range().first;
-                self.enlist(candidate(run, scope));
+                self.add_to_batch(candidate(run, scope));
                 return Ok(());
             };
             touches_next = gap.last >= scope.last;
@@ -456,11 +457,11 @@ impl<'m> Fill<'m> {
         match next.filter(|run| touches_next && run.range().overlaps(self.window.range())) {
             Some(run) => {
                 scope.last = run.range().last;
-                self.enlist(candidate(&run, scope));
+                self.add_to_batch(candidate(&run, scope));
             }
             None => self.window.narrow(&scope),
         }
-        // Levels without any run needn't be looked for one by one.
+        // Skip empty levels.
         if let Ceiling::At(next) | Ceiling::From(next) = &ceiling
             && next.level > level
             && floor.is_none()
@@ -470,7 +471,7 @@ impl<'m> Fill<'m> {
         Ok(())
     }
 
-    /// The run that comes after those of this level that begin at the key or before it.
+    /// The first run after those of `level` that start at or before the key.
     fn next_run(
         &self,
         level: u8,
@@ -484,7 +485,7 @@ impl<'m> Fill<'m> {
         }
     }
 
-    /// The keys around the window's that no run of this level has but the floor.
+    /// The range around the window's key in which `level` has no run other than `floor`.
     fn between(
         &self,
         level: u8,
@@ -501,7 +502,7 @@ impl<'m> Fill<'m> {
             return Ok(between);
         };
         if last > between.last {
-            // The end of a leaf stays where it was when runs come and go.
+            // A leaf separator stays in place as runs change, so a run may extend past it.
             match ceiling {
                 Ceiling::At(_) => return Err(self.manifest.corrupt(Corruption::Order)),
                 Ceiling::From(_) | Ceiling::Nothing => between.last = last,
@@ -510,7 +511,7 @@ impl<'m> Fill<'m> {
         Ok(between)
     }
 
-    /// Puts what the run has near the key into the window.
+    /// Adds the run's items near the key to the window.
     fn probe(
         &mut self,
         run: &Candidate,
@@ -523,7 +524,7 @@ impl<'m> Fill<'m> {
             return Ok(());
         }
         let key = *self.window.key();
-        if self.is_denied(run, cache, pins)? {
+        if self.filter_excludes(run, cache, pins)? {
             let class = filter_class(&key);
             self.window.narrow(&class.common(&run.scope).expect("both have the key"));
             return Ok(());
@@ -533,7 +534,7 @@ impl<'m> Fill<'m> {
         let items = Items::opened(cache.block(frame));
         let known = slice.known.common(&run.scope).expect("both have the key");
         self.window.narrow(&known);
-        // From the key outwards, so that a full window gives up what it would not keep anyway.
+        // Insert from the key outwards, so that a full window drops only the farthest items.
         let middle = items.position(&key);
         for index in (middle..items.count()).chain((0..middle).rev()) {
             let (key, value) = items.get(index);
@@ -542,8 +543,8 @@ impl<'m> Fill<'m> {
         Ok(())
     }
 
-    /// Whether the run's filter is asked, and says that the key is not in it.
-    fn is_denied(
+    /// Whether the run's filter is consulted and excludes the key.
+    fn filter_excludes(
         &self,
         run: &Candidate,
         cache: &mut Cache<'_>,
@@ -554,7 +555,7 @@ impl<'m> Fill<'m> {
         Ok(!Filter::opened(cache.block(frame)).may_contain(self.hash))
     }
 
-    /// The filter block that is to be asked for the key; a run may have no filter.
+    /// The filter block to consult for the key, or `None` if the filter is skipped or absent.
     fn filter_of(&self, run: &Candidate) -> Option<RunBlock> {
         let key = self.window.key();
         let is_found = self.window.search(key).is_ok();
@@ -567,7 +568,7 @@ impl<'m> Fill<'m> {
     }
 }
 
-/// All keys on that side of the range that this key, which is not in it, is on.
+/// All keys on the same side of `range` as `key`, which must lie outside it.
 fn beside(range: &KeyRange, key: &KeyBytes) -> KeyRange {
     let all = KeyRange::all();
     if *key < range.first {
@@ -577,16 +578,16 @@ fn beside(range: &KeyRange, key: &KeyBytes) -> KeyRange {
     }
 }
 
-/// An item block as its index describes it.
+/// The bounds of an item block according to the index.
 struct Slice {
-    /// Its first key.
+    /// The block's first key.
     first: KeyBytes,
-    /// Where the run has nothing that isn't in this block.
+    /// The range in which all of the run's items are in this block.
     known: KeyRange,
 }
 
-/// Finds the item block of a run that holds the key, if any does: by the index block that most
-/// likely knows, and its neighbour if it doesn't.
+/// Finds the only item block of a run that can contain the key. Tries the most likely index block
+/// first, then its neighbour.
 fn find_items(
     run: &Candidate,
     key: &KeyBytes,
@@ -601,7 +602,7 @@ fn find_items(
         let keys = Index::opened(cache.block(frame)).keys();
         let child = keys.partition_point(|first| first <= key).checked_sub(1);
         if child.is_none() && nth > 0 {
-            // The last item block of those that the index block before stands for.
+            // The key belongs to the last item block of the previous index block.
             known.last = before(&keys[0]).expect("above the key");
             match found {
                 Some(found) => break found,
@@ -609,7 +610,7 @@ fn find_items(
             }
             continue;
         }
-        // The run's first block answers for what lies before it too.
+        // The run's first block also covers all keys before it.
         let child = child.unwrap_or(0);
         let here = (usize::from(nth) * INDEX_KEYS + child, keys[child]);
         if let Some(next) = keys.get(child + 1) {
@@ -628,8 +629,7 @@ fn find_items(
     Ok((run.items(found as u16), Slice { first, known }))
 }
 
-/// Which of the run's index blocks to look at first: where the key would be if all were as far from
-/// each other.
+/// Estimates which index block to read first, assuming evenly distributed keys.
 fn likely_index(run: &Candidate, key: &KeyBytes) -> u16 {
     let number = |key: &KeyBytes| {
         let (start, _) = key.as_bytes().split_first_chunk().expect("a key is longer");
@@ -637,7 +637,7 @@ fn likely_index(run: &Candidate, key: &KeyBytes) -> u16 {
     };
     let (first, last) = (number(&run.range.first), number(&run.range.last));
     let (width, at) = (last - first, number(key).clamp(first, last) - first);
-    // So that a product with a number of blocks is not too large.
+    // Scale down so that multiplying by the block count cannot overflow.
     let shift = (u128::BITS - width.leading_zeros()).saturating_sub(64);
     let blocks = u128::from(run.place.item_blocks());
     let block = (at >> shift) * blocks / ((width >> shift) + 1);
@@ -658,7 +658,7 @@ fn get_index(
     Ok(frame)
 }
 
-/// Obtains an item block and holds it against its index.
+/// Pins an item block and checks it against its index entry.
 fn get_items(
     at: &RunBlock,
     slice: &Slice,

@@ -1,4 +1,5 @@
-//! Histories of runs and merges against a map, under faults of the cache and the device.
+//! Tests of random histories of runs and compactions against a model map, with cache and device
+//! faults.
 
 extern crate std;
 
@@ -36,14 +37,14 @@ use zerocopy::IntoBytes;
 
 const KIND: TreeKind = TreeKind(3);
 pub(crate) const FILTER_KEY: [u8; 16] = [9; 16];
-/// Blocks below are the trees', the others are the runs'.
+/// Blocks below this address hold btree nodes; the rest hold runs.
 const RUNS_START: u64 = 4096;
 pub(crate) const VOLUME_BLOCKS: u64 = 1 << 20;
 
-/// What a key holds; None: a tombstone.
+/// The value of a key; `None` is a tombstone.
 pub(crate) type Stored = Option<Vec<u8>>;
 pub(crate) type Items = BTreeMap<KeyBytes, Stored>;
-/// What there is: newest values.
+/// The expected contents: the newest value of each live key.
 pub(crate) type Model = BTreeMap<KeyBytes, Vec<u8>>;
 
 #[derive(Clone)]
@@ -52,11 +53,11 @@ pub(crate) struct World {
     level_runs: [u64; LEVELS],
     pub(crate) model: Rc<Model>,
     pub(crate) next_order: u64,
-    /// Space that merges have freed, from the first on.
+    /// All extents that compactions have freed, in order.
     freed: Rc<Vec<Extent>>,
 }
 
-/// Everything the tests share with the requests that run in a rig.
+/// State shared between a test and the requests that run in its rig.
 pub(crate) struct Shared {
     /// Blocks to be written at once.
     writes: RefCell<Vec<(BlockNo, Block)>>,
@@ -66,10 +67,10 @@ pub(crate) struct Shared {
     reads: Cell<u64>,
     space: RefCell<RunSpace>,
     busy: RefCell<Vec<RunId>>,
-    /// Blocks of the extents that merges are given.
+    /// Size in blocks of the output extents given to merges.
     pub(crate) segment: Cell<u64>,
     choosing: Cell<bool>,
-    /// What is chosen next is a sweep, with this patience.
+    /// If set, the next pick is an idle compaction with this `patience`.
     sweep: Cell<Option<u64>>,
     pub(crate) chooser: RefCell<Chooser>,
     pub(crate) merges: Cell<u64>,
@@ -84,7 +85,7 @@ fn add(to: &Cell<u64>, count: u64) {
     to.set(to.get() + count);
 }
 
-/// Space for runs: extents that are given back are reused first, so that old roots get stale.
+/// An allocator for runs. It reuses freed extents first, so that old roots become stale.
 struct RunSpace {
     next: u64,
     free: BTreeSet<(u64, u64)>,
@@ -142,7 +143,7 @@ fn build(
     let mut builder = RunBuilder::new(&VOLUME, &FILTER_KEY, run, extent, space, filter);
     for (key, stored) in items {
         while let Err(refused) = builder.push(key, &value(stored)) {
-            assert_eq!(refused, Refused::Block, "it was to fit");
+            assert_eq!(refused, Refused::Block, "the items must fit the extent");
             if let Some(sealed) = builder.turn(fresh()) {
                 write(sealed.blkno, sealed.block.clone());
             }
@@ -154,7 +155,7 @@ fn build(
     builder.entry().0
 }
 
-/// Keys of all sorts, close together.
+/// Keys of all kinds, close together.
 pub(crate) fn key(n: u64) -> KeyBytes {
     let (owner, n) = (Ino(n / 16 % 24 + 1), n % 16);
     let key = match n {
@@ -202,7 +203,7 @@ fn record(items: Rc<Items>, entry: ManifestEntry) -> Op<World> {
     })
 }
 
-/// A merge on its way.
+/// The stage of a compaction in progress.
 enum Stage {
     Choosing,
     Moving(Box<(Run, Run)>),
@@ -210,13 +211,13 @@ enum Stage {
     Changing,
 }
 
-/// A request that chooses what to merge, and merges it or gives up on the way.
+/// A request that picks a compaction and either completes it or abandons it midway.
 pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
     let mut merge = carve(|arena| Merge::carve(arena, &VOLUME, &FILTER_KEY));
     for _ in 0..POOL_MIN as u64 + rng.below((POOL_MAX - POOL_MIN + 1) as u64) {
         merge.give_block(fresh());
     }
-    let patience = if rng.one_in(3) { 1 + rng.below(40) } else { u64::MAX };
+    let steps_max = if rng.one_in(3) { 1 + rng.below(40) } else { u64::MAX };
     let (mut steps, mut stage, mut started, mut choice) = (0, Stage::Choosing, false, None);
     Box::new(move |world, cache, pins| {
         loop {
@@ -258,7 +259,7 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                 }
                 Stage::Merging => {
                     steps += 1;
-                    let progress = match steps > patience {
+                    let progress = match steps > steps_max {
                         false => merge.step(1 + rng.below(50) as u32, cache, pins)?,
                         true => Progress::Space,
                     };
@@ -270,14 +271,14 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                             shared.writes.borrow_mut().push((sealed.blkno, block));
                             merge.give_block(sealed.block);
                         }
-                        Progress::Block => panic!("the memory is enough"),
+                        Progress::Block => panic!("the merge has enough buffers"),
                         Progress::Space => {
                             let mut space = shared.space.borrow_mut();
                             let (extent, run) = (space.take(shared.segment.get()), space.run());
-                            if steps > patience || merge.give_space(run, extent).is_err() {
+                            if steps > steps_max || merge.give_space(run, extent).is_err() {
                                 space.give(extent);
                                 drop(space);
-                                give_up(&mut merge, &shared);
+                                abandon(&mut merge, &shared);
                                 return Ok(());
                             }
                         }
@@ -318,7 +319,7 @@ fn start(choice: &Choice, merge: &mut Merge<'_>, shared: &Shared) -> Stage {
     moved.map_or(Stage::Merging, Stage::Moving)
 }
 
-fn give_up(merge: &mut Merge<'_>, shared: &Shared) {
+fn abandon(merge: &mut Merge<'_>, shared: &Shared) {
     merge.abandon();
     add(&shared.abandoned, 1);
     merge.unused().for_each(|extent| shared.space.borrow_mut().give(extent));
@@ -373,7 +374,7 @@ impl Shared {
     }
 }
 
-/// What a finished fill says must be what the model says.
+/// Asserts that a finished fill matches the model.
 fn compare(fill: &Fill<'_>, model: &Model, key: &KeyBytes, within: &KeyRange) {
     let window = fill.window();
     let range = window.range();
@@ -390,25 +391,25 @@ fn compare(fill: &Fill<'_>, model: &Model, key: &KeyBytes, within: &KeyRange) {
     assert_eq!(fill.found(), model.get(key).map(|bytes| &bytes[..]));
 }
 
-/// What is read: around a key, or the first item of a range.
+/// The kind of read: around a key, or the first item of a range.
 #[derive(Clone, Copy)]
-enum What {
+enum Query {
     Around(KeyBytes, KeyRange, Reach),
     First(KeyRange),
 }
 
-/// A request that reads from a root, which may be out of date.
+/// A request that reads from a root, which may be stale.
 fn read(
     (root, model): (Manifest, Rc<Model>),
-    what: What,
+    what: Query,
     limits: WindowLimits,
     budget: u32,
     shared: Rc<Shared>,
 ) -> Op<World> {
     let mut fill = carve(|arena| Fill::carve(arena, &limits, &FILTER_KEY));
     match what {
-        What::Around(key, range, reach) => fill.begin(&root, &key, &range, reach),
-        What::First(range) => fill.begin_search(&root, &range),
+        Query::Around(key, range, reach) => fill.begin(&root, &key, &range, reach),
+        Query::First(range) => fill.begin_search(&root, &range),
     }
     Box::new(move |_, cache: &mut Cache<'static>, pins: &mut Pins<'static>| {
         loop {
@@ -423,8 +424,8 @@ fn read(
             }
         }
         match what {
-            What::Around(key, range, _) => compare(&fill, &model, &key, &range),
-            What::First(range) => {
+            Query::Around(key, range, _) => compare(&fill, &model, &key, &range),
+            Query::First(range) => {
                 let expected = model.range(range.first..=range.last).next();
                 assert_eq!(fill.first(), expected.map(|(key, bytes)| (key, &bytes[..])));
                 compare(&fill, &model, &fill.window().key().clone(), &range);
@@ -437,21 +438,21 @@ fn read(
     })
 }
 
-fn point(n: u64) -> What {
-    What::Around(key(n), KeyRange { first: key(n), last: key(n) }, Reach::Point)
+fn point(n: u64) -> Query {
+    Query::Around(key(n), KeyRange { first: key(n), last: key(n) }, Reach::Point)
 }
 
-fn random_read(rng: &mut Rng) -> What {
+fn random_read(rng: &mut Rng) -> Query {
     let at = key(rng.below(KEYS));
     let reach = if rng.one_in(2) { Reach::Point } else { Reach::Wide };
     let others = [key(rng.below(KEYS)), key(rng.below(KEYS))];
     let first = at.min(others[0]).min(others[1]);
     let last = at.max(others[0]).max(others[1]);
     match rng.below(4) {
-        0 => What::Around(at, KeyRange { first: at, last: at }, reach),
-        1 => What::Around(at, KeyRange::all(), reach),
-        2 => What::Around(at, KeyRange { first, last }, reach),
-        _ => What::First(KeyRange { first: at, last }),
+        0 => Query::Around(at, KeyRange { first: at, last: at }, reach),
+        1 => Query::Around(at, KeyRange::all(), reach),
+        2 => Query::Around(at, KeyRange { first, last }, reach),
+        _ => Query::First(KeyRange { first: at, last }),
     }
 }
 
@@ -465,7 +466,7 @@ fn random_window(rng: &mut Rng) -> WindowLimits {
     }
 }
 
-/// The trees of these tests have three levels at the most.
+/// The trees of these tests have at most three levels.
 fn pins_of(updates: u32) -> u32 {
     assert!(updates * 7 < pins_per_change(updates));
     updates * 7
@@ -495,9 +496,9 @@ fn setup(rng: &mut Rng, updates: u32) -> Setup {
 pub(crate) struct Story {
     pub(crate) rig: Rig<World>,
     pub(crate) shared: Rc<Shared>,
-    /// Extents that merges have freed and that have been given back.
+    /// Number of freed extents already returned to the allocator.
     freed: usize,
-    /// A root that readers may still have.
+    /// An old root that readers may still hold.
     old: (Manifest, Rc<Model>),
     names: u64,
 }
@@ -531,15 +532,15 @@ impl Story {
 
     pub(crate) fn turn(&mut self) {
         self.rig.turn();
-        self.turn_over();
+        self.apply_effects();
     }
 
-    /// Takes note of what requests have left behind.
-    fn turn_over(&mut self) {
+    /// Applies the requests' pending writes and frees, and checks their results.
+    fn apply_effects(&mut self) {
         for (blkno, block) in self.shared.writes.borrow_mut().drain(..) {
             self.rig.disk.0.insert(blkno.0, block);
         }
-        // What a durable commit has freed is free.
+        // Extents freed by a durable commit can be reused.
         let freed = self.rig.durable.world.freed.clone();
         for extent in &freed[self.freed..] {
             self.shared.space.borrow_mut().give(*extent);
@@ -592,8 +593,8 @@ impl Story {
         (Manifest::new(durable.manifest, VOLUME_BLOCKS), durable.model.clone())
     }
 
-    /// Reads from the durable root, or from one that was so once.
-    fn read(&mut self, what: What, limits: WindowLimits) {
+    /// Reads from the durable root or from an older one.
+    fn read(&mut self, what: Query, limits: WindowLimits) {
         let rng = &mut self.rig.rng;
         let (outdated, renewed) = (rng.one_in(4), rng.one_in(20));
         let budget = 1 + rng.below(20) as u32;
@@ -605,8 +606,9 @@ impl Story {
     }
 }
 
-/// Walks the manifest: the runs there are, by level. Levels below 0 must be in order.
-fn census(story: &mut Story) -> Vec<Run> {
+/// Lists the manifest's runs by level, and asserts that the runs of deeper levels are disjoint and
+/// that the counts match.
+fn list_runs(story: &mut Story) -> Vec<Run> {
     let found = Rc::new(RefCell::new(Vec::<Run>::new()));
     let runs = found.clone();
     let world = story.rig.world.clone();
@@ -665,8 +667,8 @@ struct Totals {
     commits: u64,
 }
 
-/// Records, merges and reads in any order; every read must be right.
-fn tell(seed: u64, totals: &mut Totals) {
+/// Runs a random mix of writes, compactions and reads, checking every read against the model.
+fn run_random_history(seed: u64, totals: &mut Totals) {
     let mut story = Story::new(seed, CHANGE_MAX as u32);
     let mut rng = Rng(!seed);
     let value_max = [0, 60, 512, 512][rng.below(4) as usize];
@@ -693,7 +695,7 @@ fn tell(seed: u64, totals: &mut Totals) {
     }
     story.settle();
     story.commit();
-    let deepest = census(&mut story).iter().map(|run| run.level).max();
+    let deepest = list_runs(&mut story).iter().map(|run| run.level).max();
     for n in 0..KEYS {
         story.read(point(n), SMALLEST);
     }
@@ -714,10 +716,10 @@ fn tell(seed: u64, totals: &mut Totals) {
 }
 
 #[test]
-fn whatever_is_merged_reads_equal_the_model() {
+fn reads_match_model_across_compactions() {
     let mut totals = Totals::default();
     for seed in 0..60 {
-        tell(seed, &mut totals);
+        run_random_history(seed, &mut totals);
     }
     std::println!("{totals:?}");
     assert!(totals.fills > 10_000 && totals.items > 50_000 && totals.stale > 10);
@@ -726,17 +728,18 @@ fn whatever_is_merged_reads_equal_the_model() {
 }
 
 #[test]
-fn level_0_out_of_order_is_noticed() {
+fn mutant_that_compacts_level_0_out_of_order_is_detected() {
     activate(Some(Mutant::LevelZeroOutOfOrder));
     let noticed = (0..10).position(|seed| {
-        let story = std::panic::AssertUnwindSafe(|| tell(seed, &mut Totals::default()));
+        let story =
+            std::panic::AssertUnwindSafe(|| run_random_history(seed, &mut Totals::default()));
         std::panic::catch_unwind(story).is_err()
     });
     activate(None);
-    assert!(noticed.is_some(), "nothing noticed that newer runs went below older ones");
+    assert!(noticed.is_some(), "newer runs moved below older ones undetected");
 }
 
-/// Merges until there is nothing to merge.
+/// Compacts until the picker finds nothing to do.
 fn merge_all(story: &mut Story) {
     for round in 0.. {
         let merges = story.shared.merges.get();
@@ -747,12 +750,12 @@ fn merge_all(story: &mut Story) {
         if (story.shared.merges.get(), story.shared.abandoned.get()) == (merges, abandoned) {
             return;
         }
-        assert!(round < 1000, "merging doesn't end");
+        assert!(round < 1000, "compaction does not terminate");
     }
 }
 
 #[test]
-fn merging_comes_to_an_end() {
+fn compaction_terminates() {
     for seed in 0..10 {
         let mut story = Story::new(seed, CHANGE_MAX as u32);
         let mut rng = Rng(!seed);
@@ -761,7 +764,7 @@ fn merging_comes_to_an_end() {
         }
         story.settle();
         merge_all(&mut story);
-        let runs = census(&mut story);
+        let runs = list_runs(&mut story);
         assert!(runs.iter().filter(|run| run.level == 0).count() < 8);
         assert!(runs.iter().filter(|run| run.level == 1).count() <= 10);
         story.commit();
@@ -773,9 +776,9 @@ fn merging_comes_to_an_end() {
 }
 
 #[test]
-fn a_wide_run_goes_down_in_parts() {
+fn wide_run_is_compacted_in_parts() {
     let mut story = Story::new(2, CHANGE_MAX as u32);
-    // More runs in level 1 than one merge takes.
+    // Level 1 gets more runs than one compaction can take.
     let policy = Policy { level_0_runs: 1, fanout: 10, ..Policy::STANDARD };
     *story.shared.chooser.borrow_mut() = Chooser::new(policy);
     story.shared.segment.set(5);
@@ -791,14 +794,14 @@ fn a_wide_run_goes_down_in_parts() {
         }
         story.settle();
     }
-    let runs = census(&mut story);
+    let runs = list_runs(&mut story);
     let (merges, tails) = (story.shared.merges.get(), story.shared.tails.get());
     std::println!("{merges} merges, {tails} of them in part; {:?}", story.rig.world.level_runs);
     assert!(tails > 3 && runs.iter().all(|run| run.level > 0));
 }
 
 #[test]
-fn all_deleted_leaves_nothing() {
+fn deleting_all_keys_empties_deeper_levels() {
     let mut story = Story::new(5, CHANGE_MAX as u32);
     let all = |stored: Stored| (0..KEYS).map(|n| (key(n), stored.clone())).collect::<Items>();
     story.record(all(Some(std::vec![1; 100])));
@@ -807,13 +810,13 @@ fn all_deleted_leaves_nothing() {
     }
     story.settle();
     merge_all(&mut story);
-    // What is left of level 0 is below its threshold; below it nothing is.
-    let runs = census(&mut story);
+    // Level 0 is below its compaction threshold, and the deeper levels are empty.
+    let runs = list_runs(&mut story);
     assert!(runs.iter().all(|run| run.level == 0), "{:?}", story.rig.world.level_runs);
 }
 
 #[test]
-fn what_is_left_of_much_takes_as_little_as_if_there_had_been_no_more() {
+fn compaction_output_shrinks_after_mass_deletion() {
     let mut story = Story::new(6, CHANGE_MAX as u32);
     *story.shared.chooser.borrow_mut() =
         Chooser::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
@@ -823,7 +826,7 @@ fn what_is_left_of_much_takes_as_little_as_if_there_had_been_no_more() {
     story.record((2..=much).map(|n| (inode(n), None)).collect());
     story.settle();
     merge_all(&mut story);
-    let runs = census(&mut story);
+    let runs = list_runs(&mut story);
     let [run] = &runs[..] else { panic!("{} runs are left", runs.len()) };
     assert_eq!((run.entry.items.get(), run.entry.blocks()), (1, 3));
     story.commit();
@@ -832,7 +835,7 @@ fn what_is_left_of_much_takes_as_little_as_if_there_had_been_no_more() {
 }
 
 #[test]
-fn a_cold_key_costs_few_reads_whatever_level_0_holds() {
+fn cold_lookup_needs_few_reads_with_many_level_0_runs() {
     let mut rng = Rng(3);
     let mut story = Story::new(8, 1);
     let roomy = Limits { frames: 4000, dirty: 500, ..story.rig.setup.limits };
@@ -841,24 +844,24 @@ fn a_cold_key_costs_few_reads_whatever_level_0_holds() {
         story.rig.world.clone(),
         1,
     );
-    // Each run has keys of every owner's, but few of each; all ranges overlap.
+    // Each run has a few keys from arbitrary owners, so all ranges overlap.
     for _ in 0..200 {
         story.record((0..6).map(|_| (key(rng.below(KEYS)), Some(std::vec![7; 300]))).collect());
     }
     story.settle();
     story.commit();
-    // What isn't there warms the manifest and the filters, and nothing else.
+    // Lookups of absent keys warm only the manifest and the filters.
     for owner in 0..24 {
         let none = [Key::xattr(Ino(owner), 999, 1, 0), Key::orphan(Ino(1000 + owner))];
         for none in none.map(KeyBytes::from) {
             let range = KeyRange { first: none, last: none };
-            story.read(What::Around(none, range, Reach::Point), SMALLEST);
+            story.read(Query::Around(none, range, Reach::Point), SMALLEST);
             story.settle();
         }
     }
     let cold = story.shared.reads.get();
     let (mut most, mut sum) = (0, 0);
-    // Names: of other items filters know only whose they are, and here each owner is in many runs.
+    // Look up names only. Other items are filtered by owner, and each owner is in many runs.
     for n in (0..KEYS).filter(|n| (1..8).contains(&(n % 16))) {
         let before = story.shared.reads.get();
         story.read(point(n), SMALLEST);
@@ -870,8 +873,8 @@ fn a_cold_key_costs_few_reads_whatever_level_0_holds() {
     assert!(cold > 100 && sum < 2 * KEYS && most < 12);
 }
 
-/// Changes one block of a run or of the manifest. Returns its address.
-fn harm(story: &mut Story, runs: &[Run], rng: &mut Rng) -> BlockNo {
+/// Corrupts one block of a run and returns its address.
+fn corrupt_run_block(story: &mut Story, runs: &[Run], rng: &mut Rng) -> BlockNo {
     let run = &runs[rng.below(runs.len() as u64) as usize];
     let extent = run.entry.extent();
     let blkno = extent.start().plus(rng.below(extent.len()));
@@ -887,7 +890,7 @@ fn harm(story: &mut Story, runs: &[Run], rng: &mut Rng) -> BlockNo {
 }
 
 #[test]
-fn harm_is_reported_with_its_address() {
+fn corruption_is_reported_with_its_address() {
     let (mut reported, mut right) = (0, 0);
     for seed in 0..40 {
         let mut rng = Rng(seed);
@@ -900,8 +903,8 @@ fn harm_is_reported_with_its_address() {
             merge_all(&mut story);
         }
         story.commit();
-        let runs = census(&mut story);
-        let blkno = harm(&mut story, &runs, &mut rng);
+        let runs = list_runs(&mut story);
+        let blkno = corrupt_run_block(&mut story, &runs, &mut rng);
         let (setup, durable) = (story.rig.setup, story.rig.durable.clone());
         let mut rig = Rig::open(setup, story.rig.disk.clone(), durable, seed);
         let root = story.root();
@@ -926,12 +929,11 @@ fn harm_is_reported_with_its_address() {
             }
         }
     }
-    std::println!("{reported} lookups reported the harm, {right} did not need the block");
+    std::println!("{reported} lookups reported the corruption, {right} did not need the block");
     assert!(reported > 500 && right > 1000);
 }
 
-/// Changes some bytes of a block and seals it again: what whoever knows the volume's secret could
-/// do.
+/// Changes some bytes of a block and reseals it, as an attacker with the checksum seed could.
 fn forge(disk: &mut Disk, blkno: BlockNo, rng: &mut Rng) {
     let mut block = disk.read(blkno);
     let (magic, seq) = {
@@ -950,7 +952,7 @@ fn forge(disk: &mut Disk, blkno: BlockNo, rng: &mut Rng) {
 }
 
 #[test]
-fn forged_blocks_are_survived() {
+fn forged_blocks_cause_no_panic() {
     let (mut failed, mut done) = (0, 0);
     for seed in 0..60 {
         let mut rng = Rng(seed);
@@ -968,7 +970,7 @@ fn forged_blocks_are_survived() {
         }
         story.settle();
         story.commit();
-        let runs = census(&mut story);
+        let runs = list_runs(&mut story);
         let blocks: Vec<u64> = story.rig.disk.0.keys().copied().collect();
         for _ in 0..1 + rng.below(30) {
             let run = &runs[rng.below(runs.len() as u64) as usize].entry.extent();
@@ -992,23 +994,23 @@ fn forged_blocks_are_survived() {
             let limits = random_window(&mut rng);
             let mut fill = carve(|arena| Fill::carve(arena, &limits, &FILTER_KEY));
             match random_read(&mut rng) {
-                What::Around(key, range, reach) => fill.begin(&root, &key, &range, reach),
-                What::First(range) => fill.begin_search(&root, &range),
+                Query::Around(key, range, reach) => fill.begin(&root, &key, &range, reach),
+                Query::First(range) => fill.begin_search(&root, &range),
             }
             serve(Box::new(move |_, cache, pins| {
                 while fill.step(10, cache, pins)? == More::Yes {}
                 Ok(())
             }));
         }
-        serve(merge_blindly(&runs, &mut rng));
-        serve(choose_blindly(root, story.rig.world.level_runs));
+        serve(merge_unchecked(&runs, &mut rng));
+        serve(choose_unchecked(root, story.rig.world.level_runs));
     }
     std::println!("{failed} failed, {done} did not");
     assert!(failed > 300 && done > 300);
 }
 
-/// A request that merges all of level 0 with level 1, and forgets what comes out.
-fn merge_blindly(runs: &[Run], rng: &mut Rng) -> Op<World> {
+/// A request that merges level 0 with level 1 and discards the output.
+fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
     let level = |level| runs.iter().filter(move |run| run.level == level).copied();
     let choice = Choice {
         uppers: level(0).take(8).collect(),
@@ -1029,7 +1031,7 @@ fn merge_blindly(runs: &[Run], rng: &mut Rng) -> Op<World> {
                     let sealed = merge.poll_write().unwrap();
                     merge.give_block(sealed.block);
                 }
-                Progress::Block => panic!("the memory is enough"),
+                Progress::Block => panic!("the merge has enough buffers"),
                 Progress::Space => {
                     run += 1;
                     let extent = Extent::new(BlockNo(run), SEGMENT_BLOCKS);
@@ -1041,7 +1043,7 @@ fn merge_blindly(runs: &[Run], rng: &mut Rng) -> Op<World> {
     })
 }
 
-fn choose_blindly(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
+fn choose_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
     let mut chooser = Chooser::new(Policy::STANDARD);
     let mut started = false;
     Box::new(move |_, cache, pins| {
@@ -1065,13 +1067,13 @@ fn the_largest_run_is_read_through_both_of_its_index_blocks() {
     story.record(keys.enumerate().map(|(n, key)| (key, stored(n as u64))).collect());
     story.settle();
     story.commit();
-    assert_eq!(census(&mut story)[0].entry.index_blocks.get(), 2);
+    assert_eq!(list_runs(&mut story)[0].entry.index_blocks.get(), 2);
     for n in 1..=3310 {
         let key = KeyBytes::from(Key::inode(Ino(n)));
         let what = match n % 3 {
-            0 => What::Around(key, KeyRange { first: key, last: key }, Reach::Point),
-            1 => What::Around(key, KeyRange::all(), Reach::Wide),
-            _ => What::First(KeyRange { first: key, last: KeyRange::all().last }),
+            0 => Query::Around(key, KeyRange { first: key, last: key }, Reach::Point),
+            1 => Query::Around(key, KeyRange::all(), Reach::Wide),
+            _ => Query::First(KeyRange { first: key, last: KeyRange::all().last }),
         };
         let limits = random_window(&mut story.rig.rng);
         let root = story.root();
@@ -1081,9 +1083,9 @@ fn the_largest_run_is_read_through_both_of_its_index_blocks() {
     assert_eq!((story.shared.fills.get(), story.shared.stale.get()), (3310, 0));
 }
 
-/// Three readers share a cache that only reads, and has no frame to spare.
+/// Three readers share a read-only cache of the minimum size.
 #[test]
-fn a_mount_reads_with_the_least_cache_there_can_be() {
+fn readers_progress_with_minimum_cache() {
     let mut rng = Rng(11);
     let mut story = Story::new(11, CHANGE_MAX as u32);
     for _ in 0..30 {
@@ -1152,6 +1154,6 @@ fn a_mount_reads_with_the_least_cache_there_can_be() {
         }
         cache.check();
         let stuck = transfers.is_empty() && readers.iter().all(|reader| !reader.3);
-        assert!(!stuck, "everybody waits");
+        assert!(!stuck, "all readers are blocked");
     }
 }

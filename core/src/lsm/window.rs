@@ -1,16 +1,15 @@
-//! A window on the items around a key: what is known of a range of keys, as far as memory goes.
+//! A bounded buffer that holds the known items of a key range around one key.
 //!
 //! # Invariants
 //!
-//! * The window always has its key in it, and only gets narrower.
-//! * Of every key in the window that has been put in, the first put in is what the window holds:
-//!   callers go from newer runs to older ones.
-//! * When memory ends, the window gives up keys from the side of its key that has more items, the
-//!   farthest first: so what it holds never has gaps. The item of its own key is never given up.
-//! * Items are records in `bytes`, in the order in which they came; `table` has their offsets in
-//!   key order. Records that no offset leads to are garbage, and are closed up when room runs out.
-//!
-//! What this module deliberately doesn't know: where items come from.
+//! * `range` always contains `key`, and only shrinks between calls to `begin`.
+//! * For each key in `range`, the window holds the first version that was put. Callers visit runs
+//!   from newest to oldest.
+//! * When memory runs out, the window evicts the farthest key on the side of `key` that has more
+//!   items and shrinks `range` to match, so its contents never have gaps. The item of `key` itself
+//!   is never evicted.
+//! * `bytes` holds item records in insertion order, and `table` their offsets in key order. Records
+//!   without an offset are garbage and are compacted away when space runs out.
 
 use super::range::{KeyRange, after, before};
 use crate::arena::{Arena, ArenaFull};
@@ -18,29 +17,29 @@ use crate::format::key::KeyBytes;
 use crate::format::run::{RunItemHeader, TOMBSTONE, VALUE_BYTES_MAX, Value};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Bytes that the largest item takes of a window.
+/// Bytes that the largest item occupies in a window.
 pub const ITEM_BYTES_MAX: u32 = (size_of::<RunItemHeader>() + VALUE_BYTES_MAX) as u32;
 
-/// How much a window holds at the most.
+/// The capacity of a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowLimits {
-    /// Items, tombstones among them.
+    /// Maximum number of items, including tombstones.
     pub items: u32,
-    /// Bytes of all items, each with 29 more.
+    /// Maximum total size of the items: each takes its value plus a 29-byte header.
     pub bytes: u32,
 }
 
-/// The limit that is too small.
+/// The limit that is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowLimitsError {
-    /// Not even one item.
+    /// `items` is zero.
     Items,
-    /// Not even the largest item, or more than can be numbered.
+    /// `bytes` is smaller than the largest item, or larger than `i32::MAX`.
     Bytes,
 }
 
 impl WindowLimits {
-    /// Whether a window can hold the item of its own key, whatever it is.
+    /// Checks that a window can always hold the item of its own key.
     pub fn validate(&self) -> Result<(), WindowLimitsError> {
         if self.items == 0 {
             return Err(WindowLimitsError::Items);
@@ -52,7 +51,7 @@ impl WindowLimits {
     }
 }
 
-/// See the module.
+/// The items of a key range around one key; see the module documentation.
 #[derive(Debug)]
 pub struct Window<'m> {
     key: KeyBytes,
@@ -66,7 +65,7 @@ pub struct Window<'m> {
 impl<'m> Window<'m> {
     /// Carves a window. The limits must be valid.
     pub fn carve(arena: &mut Arena<'m>, limits: &WindowLimits) -> Result<Window<'m>, ArenaFull> {
-        assert!(limits.validate().is_ok(), "the node checks its limits before");
+        assert!(limits.validate().is_ok(), "the node has validated its limits");
         Ok(Window {
             key: KeyBytes::ZERO,
             range: KeyRange::all(),
@@ -77,49 +76,50 @@ impl<'m> Window<'m> {
         })
     }
 
-    /// Starts over, around a key in this range.
+    /// Resets the window to `range`, which must contain `key`.
     pub fn begin(&mut self, key: &KeyBytes, range: &KeyRange) {
         assert!(range.contains(key));
         (self.key, self.range) = (*key, *range);
         (self.bytes_used, self.len) = (0, 0);
     }
 
-    /// The key the window is around.
+    /// The key that the window is centered on.
     #[must_use]
     pub fn key(&self) -> &KeyBytes {
         &self.key
     }
 
-    /// What is in the window.
+    /// The range of keys that the window covers.
     #[must_use]
     pub fn range(&self) -> &KeyRange {
         &self.range
     }
 
-    /// How many items it holds.
+    /// Number of items.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it holds none.
+    /// Whether the window holds no items.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Item number `index`, in the order of keys.
+    /// Item number `index`, in key order.
     #[must_use]
     pub fn get(&self, index: usize) -> (&KeyBytes, Value<'_>) {
         self.read(self.table[..self.len][index] as usize)
     }
 
-    /// Number of the item with this key, or of the first one behind it.
+    /// Binary search: `Ok` with the index of the item with this key, or `Err` with the index of the
+    /// first greater item.
     pub fn search(&self, key: &KeyBytes) -> Result<usize, usize> {
         self.table[..self.len].binary_search_by(|&at| self.read(at as usize).0.cmp(key))
     }
 
-    /// Gives up all keys that aren't in this range. The window's key must be.
+    /// Drops all keys outside `range`, which must contain the window's key.
     pub fn narrow(&mut self, range: &KeyRange) {
         assert!(range.contains(&self.key), "the window would lose its key");
         self.range = self.range.common(range).expect("the key is in both");
@@ -130,12 +130,12 @@ impl<'m> Window<'m> {
         self.len = end - start;
     }
 
-    /// Puts an item in, unless one of its key is there, or it isn't in the window.
+    /// Inserts an item, unless its key is already present or outside the window's range.
     pub fn put(&mut self, key: &KeyBytes, value: &Value<'_>) {
         if !self.range.contains(key) || self.search(key).is_ok() || !self.make_room(key, value) {
             return;
         }
-        let index = self.search(key).expect_err("it isn't there");
+        let index = self.search(key).expect_err("the key is absent");
         let (bytes, value_bytes) = match value {
             Value::Bytes(bytes) => (*bytes, bytes.len() as u16),
             Value::Tombstone => (&[][..], TOMBSTONE),
@@ -151,7 +151,7 @@ impl<'m> Window<'m> {
         self.len += 1;
     }
 
-    /// Takes tombstones out, once nothing older can come.
+    /// Removes tombstones. Call it only after all older runs have been visited.
     pub fn drop_tombstones(&mut self) {
         let mut kept = 0;
         for index in 0..self.len {
@@ -173,7 +173,7 @@ impl<'m> Window<'m> {
         (&header.key, value)
     }
 
-    /// Gives keys up until there is room for this item. False: it is among them.
+    /// Evicts keys until the item fits. Returns false if the item itself is evicted.
     fn make_room(&mut self, key: &KeyBytes, value: &Value<'_>) -> bool {
         let bytes = record_bytes(value);
         loop {
@@ -186,15 +186,15 @@ impl<'m> Window<'m> {
                     return true;
                 }
             }
-            if !self.give_up_one(key) {
+            if !self.evict_one(key) {
                 return false;
             }
         }
     }
 
-    /// Gives up the farthest key of the fuller side, the new one counted. False: that is the new
-    /// one.
-    fn give_up_one(&mut self, new: &KeyBytes) -> bool {
+    /// Evicts the farthest key on the side with more items, counting `new`. Returns false if that
+    /// key is `new`.
+    fn evict_one(&mut self, new: &KeyBytes) -> bool {
         let middle = self.search(&self.key);
         let below = middle.unwrap_or_else(|above| above);
         let above = self.len - middle.map_or_else(|above| above, |at| at + 1);
@@ -212,13 +212,13 @@ impl<'m> Window<'m> {
         range.contains(new)
     }
 
-    /// Closes up the garbage.
+    /// Compacts `bytes` by removing garbage records.
     fn compact(&mut self) {
         let (mut from, mut to) = (0, 0);
         while from < self.bytes_used {
             let (key, value) = self.read(from);
             let bytes = record_bytes(&value);
-            // Records move down only, so all that are still to be visited are whole.
+            // Records only move towards the start, so those not yet visited are intact.
             if let Ok(index) = self.search(key)
                 && self.table[index] as usize == from
             {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_a_gapless_part_of_what_went_in() {
+    fn window_holds_gapless_range_of_inserted_items() {
         let mut cut = 0;
         for seed in 0..300 {
             let mut rng = Rng(seed);
@@ -287,8 +287,8 @@ mod tests {
             let range = *window.range();
             assert!(range.contains(&key(middle)));
             cut += usize::from(range.first > key(0) || range.last < key(60));
-            // What was put in after the window had given its key up is not in it, so neither
-            // counts.
+            // Items put after their key was evicted are outside `range`, so they are ignored on
+            // both sides.
             let inside: Vec<_> = model.range(range.first..=range.last).collect();
             assert_eq!(inside.len(), window.len());
             for (at, (key, stored)) in inside.iter().enumerate() {

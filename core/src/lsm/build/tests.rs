@@ -1,4 +1,4 @@
-//! Built runs, read back as a reader does.
+//! Tests that build runs and read them back.
 
 extern crate std;
 
@@ -35,8 +35,8 @@ fn fresh() -> &'static mut Block {
     Box::leak(Box::new(Block([0xee; 4096])))
 }
 
-/// Builds a run of as much of the model as fits `blocks`, its filter made for so many items more;
-/// what was written, and how many items.
+/// Builds a run from as much of the model as fits in `blocks`, with a filter sized for `more`
+/// additional items. Returns the entry, the written blocks and the number of items.
 fn build(model: &Model, more: u64, blocks: u64) -> (ManifestEntry, Vec<Block>, usize) {
     let mut measure = Arena::measuring();
     BuildSpace::carve(&mut measure).unwrap();
@@ -94,7 +94,7 @@ fn lookup(entry: &ManifestEntry, blocks: &[Block], key: &KeyBytes) -> Option<Opt
     let items = Items::open(block(child), &VOLUME, &at(child)).unwrap();
     let position = items.position(key);
     let found = (position < items.count()).then(|| items.get(position)).filter(|it| it.0 == key)?;
-    assert!(filter.may_contain(hash), "the filter denies what is there");
+    assert!(filter.may_contain(hash), "false negative in the filter");
     Some(match found.1 {
         Value::Bytes(bytes) => Some(bytes.to_vec()),
         Value::Tombstone => None,
@@ -111,7 +111,7 @@ fn keys() -> impl Strategy<Value = KeyBytes> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn a_run_holds_what_went_in(
+    fn built_run_contains_its_items(
         model in proptest::collection::btree_map(
             keys(), proptest::option::of(proptest::collection::vec(any::<u8>(), 0..=512)), 1..600),
         absent in proptest::collection::vec(keys(), 40),
@@ -124,7 +124,7 @@ proptest! {
         prop_assert_eq!(entry.blocks(), written.len() as u64);
         prop_assert!(entry.blocks() <= blocks);
         prop_assert_eq!(entry.items.get() as usize, count);
-        prop_assert_eq!(entry.filter_blocks.get(), 1, "the filter is made for more items");
+        prop_assert_eq!(entry.filter_blocks.get(), 1, "the filter was not trimmed");
         let inside: Model = model.iter().take(count).map(|(k, v)| (*k, v.clone())).collect();
         let tombstones = inside.values().filter(|stored| stored.is_none()).count();
         prop_assert_eq!(entry.tombstones.get() as usize, tombstones);
@@ -142,7 +142,7 @@ proptest! {
     }
 
     #[test]
-    fn the_estimate_is_enough(
+    fn size_estimate_is_an_upper_bound(
         sizes in proptest::collection::vec(proptest::option::of(0usize..=512), 1..1000),
     ) {
         let model: Model = sizes.iter().enumerate().map(|(ino, size)| {
@@ -167,12 +167,12 @@ fn a_segment_of_the_smallest_items_is_filled() {
 }
 
 #[test]
-fn a_filter_made_for_too_many_items_loses_blocks_and_no_item() {
+fn trimming_shrinks_filter_without_false_negatives() {
     let items = u64::from(FILTER_ITEMS) + 1;
     let model: Model = (1..=items)
         .map(|ino| (KeyBytes::from(Key::inode(Ino(ino))), Some(std::vec![1; 8])))
         .collect();
-    // Blocks become one in groups: of seven or of five there is no smaller number but one.
+    // Blocks are combined in equal groups, so five or seven could shrink only to one.
     for (had, kept) in [(2, 2), (3, 3), (4, 2), (5, 5), (6, 2), (7, 7), (8, 2), (9, 3), (10, 2)] {
         let more = (had - 1) * u64::from(FILTER_ITEMS) - 1;
         assert_eq!(filter_blocks(items + more), had as usize);

@@ -1,5 +1,5 @@
-//! Runs of level 0 that begin at one and the same key: a search that went on behind the first key
-//! of each run it has met would see one of them only.
+//! Tests of level-0 runs with the same first key. A manifest scan that resumed after each run's
+//! first key would see only one of them.
 
 use super::*;
 
@@ -10,13 +10,13 @@ fn runs_that_begin_at_one_key_are_all_read() {
     for turn in 1..60 {
         let own = key(turn * 7 % KEYS);
         let value = |len| Some(std::vec![turn as u8; len]);
-        // Now and then a tombstone hides the key that all of them begin with.
+        // Some runs have a tombstone for the shared first key.
         let head = if turn % 5 == 0 { None } else { value(40) };
         story.record([(own, value(300)), (first, head)].into_iter().collect());
     }
     story.settle();
     story.commit();
-    assert!(census(&mut story).iter().filter(|run| run.level == 0).count() == 59);
+    assert!(list_runs(&mut story).iter().filter(|run| run.level == 0).count() == 59);
     for n in 0..KEYS {
         story.read(point(n), SMALLEST);
     }

@@ -1,8 +1,8 @@
-//! What sweeps do: at rest, they let go of what was deleted.
+//! Tests of idle compactions (sweeps), which reclaim the space of deleted items.
 
 use super::*;
 
-/// Sweeps with more and more patience until there is nothing to sweep with this one.
+/// Runs idle compactions to completion, doubling `patience` up to `last`.
 fn sweep_all(story: &mut Story, last: u64) {
     let mut patience = 4;
     while patience <= last {
@@ -13,7 +13,7 @@ fn sweep_all(story: &mut Story, last: u64) {
     story.shared.sweep.set(None);
 }
 
-/// A tree of random items, merged as it grew.
+/// Builds a tree of random items, compacting it as it grows.
 fn grown(seed: u64) -> Story {
     let mut story = Story::new(seed, CHANGE_MAX as u32);
     let mut rng = Rng(!seed);
@@ -40,7 +40,7 @@ fn read_all(story: &mut Story) {
 }
 
 #[test]
-fn a_tree_of_which_all_is_deleted_has_no_runs_in_the_end() {
+fn idle_compaction_empties_fully_deleted_tree() {
     for seed in 0..20 {
         let mut story = grown(seed);
         merge_all(&mut story);
@@ -52,22 +52,21 @@ fn a_tree_of_which_all_is_deleted_has_no_runs_in_the_end() {
         story.settle();
         merge_all(&mut story);
         sweep_all(&mut story, 64);
-        let left = census(&mut story);
+        let left = list_runs(&mut story);
         assert!(left.is_empty(), "seed {seed}: {left:?}");
         read_all(&mut story);
     }
 }
 
-/// However little a sweep is worth, and however often one is asked for, there is a last one. Then
-/// tombstones are left only where they hide something.
+/// Idle compaction terminates even with unlimited `patience`, and leaves no tombstones.
 #[test]
-fn sweeps_come_to_an_end() {
+fn idle_compaction_terminates() {
     for seed in 0..10 {
         let mut story = grown(seed);
         merge_all(&mut story);
         story.shared.sweep.set(Some(u64::MAX));
         merge_all(&mut story);
-        let runs = census(&mut story);
+        let runs = list_runs(&mut story);
         let tombstones = runs.iter().map(|run| run.entry.tombstones.get()).sum::<u32>();
         assert_eq!(tombstones, 0, "seed {seed}: {runs:?}");
         read_all(&mut story);
@@ -75,7 +74,7 @@ fn sweeps_come_to_an_end() {
 }
 
 #[test]
-fn what_costs_more_than_it_lets_go_of_is_left() {
+fn idle_compaction_skips_unprofitable_work() {
     let mut story = Story::new(3, CHANGE_MAX as u32);
     let many: Items = (0..KEYS).map(|n| (key(n), Some(std::vec![1; 400]))).collect();
     story.record(many.clone());
@@ -83,7 +82,7 @@ fn what_costs_more_than_it_lets_go_of_is_left() {
     let policy = Policy { level_0_runs: 1, level_0_blocks: 1, ..Policy::STANDARD };
     *story.shared.chooser.borrow_mut() = Chooser::new(policy);
     merge_all(&mut story);
-    // One of some hundred, and what they were made of.
+    // Delete one key in fifty.
     let deleted = KEYS / 50;
     let some = many.keys().step_by(50).take(deleted as usize);
     story.record(some.map(|key| (*key, None)).collect());
@@ -93,19 +92,19 @@ fn what_costs_more_than_it_lets_go_of_is_left() {
     assert_eq!(story.shared.merges.get(), before, "a tree is rewritten for {deleted} items");
     sweep_all(&mut story, 64);
     assert!(story.shared.merges.get() > before);
-    assert!(census(&mut story).iter().all(|run| run.entry.tombstones == 0 && run.level > 0));
+    assert!(list_runs(&mut story).iter().all(|run| run.entry.tombstones == 0 && run.level > 0));
     read_all(&mut story);
 }
 
-/// A run of hardly anything costs hardly anything to be joined with another.
+/// Tiny runs are cheap to combine, so an idle compaction does it.
 #[test]
-fn crumbs_are_gathered() {
+fn idle_compaction_combines_tiny_runs() {
     let mut story = Story::new(4, CHANGE_MAX as u32);
     for n in 0..5 {
         story.record(Items::from([(key(n), Some(std::vec![1; 9]))]));
     }
     story.settle();
     sweep_all(&mut story, 4);
-    assert_eq!(census(&mut story).len(), 1);
+    assert_eq!(list_runs(&mut story).len(), 1);
     read_all(&mut story);
 }

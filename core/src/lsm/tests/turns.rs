@@ -1,4 +1,4 @@
-//! Which run of a full level goes down, in manifests that name runs nobody has written.
+//! Tests of the picker's choice of run in a full level, on manifests whose runs are never written.
 
 use super::*;
 use crate::format::key::Zone;
@@ -6,7 +6,7 @@ use crate::format::key::Zone;
 /// The run of level 1 that is always busy.
 const LAST: u64 = 10;
 
-/// A run of this number over these inodes, of a hundred blocks.
+/// A run of 100 blocks with ID `number` that covers inodes `first..=last`.
 fn run(level: u8, number: u64, first: u64, last: u64) -> Run {
     let mut entry: ManifestEntry = zerocopy::FromZeros::new_zeroed();
     let zone = &mut entry.zones[usize::from(Zone::Fs as u8 - Zone::Index as u8)];
@@ -17,7 +17,7 @@ fn run(level: u8, number: u64, first: u64, last: u64) -> Run {
     Run::new(level, 1, entry)
 }
 
-/// A story with these runs, and a chooser that finds too many in level 1 if there are four.
+/// A tree with these runs, and a picker for which four runs overfill level 1.
 fn story(runs: Vec<Run>) -> (Story, Chooser) {
     let mut story = Story::new(1, CHANGE_MAX as u32);
     for run in runs {
@@ -29,7 +29,8 @@ fn story(runs: Vec<Run>) -> (Story, Chooser) {
     (story, Chooser::new(Policy { fanout: 3, ..Policy::STANDARD }))
 }
 
-/// What is chosen if these are busy, and the last of level 1: its first run, of how many.
+/// Picks a compaction while `busy` and [`LAST`] are busy. Returns the ID of its first input and the
+/// number of inputs.
 fn choose(story: &mut Story, chooser: &mut Chooser, busy: &[u64]) -> Option<(u64, usize)> {
     let busy: Vec<RunId> = busy.iter().chain(&[LAST]).copied().map(RunId).collect();
     let moved = core::mem::replace(chooser, Chooser::new(Policy::STANDARD));
@@ -63,7 +64,8 @@ fn choose(story: &mut Story, chooser: &mut Chooser, busy: &[u64]) -> Option<(u64
     shared.1
 }
 
-/// Three runs with three, one and two runs below them, and one that makes them too many.
+/// Three level-1 runs that overlap three, one and two level-2 runs, and a fourth that overfills the
+/// level.
 fn four() -> Vec<Run> {
     let mut runs = Vec::from([run(1, 1, 1, 30), run(1, 2, 31, 60), run(1, 3, 61, 90)]);
     runs.push(run(1, LAST, 91, 99));
@@ -73,20 +75,20 @@ fn four() -> Vec<Run> {
 }
 
 #[test]
-fn the_run_with_the_least_below_goes_down() {
+fn run_with_least_overlap_is_picked() {
     let (mut story, mut chooser) = story(four());
     assert_eq!(choose(&mut story, &mut chooser, &[]), Some((2, 2)));
-    // A busy one isn't looked at, nor one above a busy one.
+    // A run is skipped if it is busy or overlaps a busy run.
     assert_eq!(choose(&mut story, &mut chooser, &[2]), Some((3, 3)));
     assert_eq!(choose(&mut story, &mut chooser, &[7]), Some((3, 3)));
     assert_eq!(choose(&mut story, &mut chooser, &[7, 9]), Some((1, 4)));
-    // Whatever is left is found.
+    // Any remaining candidate is found.
     assert_eq!(choose(&mut story, &mut chooser, &[2, 3]), Some((1, 4)));
     assert_eq!(choose(&mut story, &mut chooser, &[7, 9, 4]), None);
 }
 
 #[test]
-fn the_run_with_the_most_below_has_its_turn() {
+fn run_with_most_overlap_is_not_starved() {
     let (mut story, mut chooser) = story(four());
     let chosen: BTreeSet<u64> = (0..64)
         .map(|_| choose(&mut story, &mut chooser, &[]).expect("nothing is busy").0)
@@ -95,7 +97,7 @@ fn the_run_with_the_most_below_has_its_turn() {
 }
 
 #[test]
-fn more_of_level_0_goes_down_than_must_if_it_is_little_more() {
+fn level_0_compaction_takes_a_few_extra_runs() {
     let runs = (1..=8).map(|number| Run { order: number, ..run(0, number, 1, 99) }).collect();
     let (mut story, _) = story(runs);
     for (level_0_blocks, count) in [(450, 5), (490, 6), (640, 8), (100, 1)] {
