@@ -1,67 +1,71 @@
-//! Checks a volume, and changes nothing.
+//! The read-only consistency checker (fsck). It reports problems and repairs nothing.
 //!
 //! ```text
-//!  Fixed -------> Reserves --> Trees --------> Clients ---> FreeTrees --> Clashes ---> Runs
-//!  super, spare,  of the       nodes, records  records      by block and  runs that    blocks
-//!  quorum, ring   newest root  of all trees    that agree   by length     exclude      and items
-//!                                                                         each other      |
-//!    +------------------------------------------------------------------------------------+
-//!    v
-//!  Items --------> Directories -> Peel ---------> Locate --------> Leaks ----> Look ---> Done
-//!  the newest of   that the root  what entries    where that       blocks      is there  or Busy,
-//!  each key, by    leads to       and indices     stands: only     that nobody a newer   or again
-//!  inode                          differ in       if they differ   has         root?  |    ^
-//!                                                                                     v    |
-//!                                                                              Doubt: did the pin
-//!                                                                              hold all the time?
+//! Fixed       verify the super block, its spare, the quorum blocks and the root ring
+//! Reserves    claim the reserves of the newest root
+//! Trees       verify the nodes and records of every btree
+//! Clients     cross-check the records of each client
+//! FreeTrees   compare the free trees by block and by length
+//! Clashes     find runs that overlap illegally or share an ID
+//! Runs        verify every block and item of every run
+//! Items       cross-check the newest version of every item (see `items`)
+//! Leaks       find blocks without an owner ------------> Done, unless a block may be stale
+//! Reread      read the ring again ---------------------> Done, unless there is a newer root
+//!   |   |
+//!   |   +--> ConfirmPin (pinned, same term) -----------> Done, if the pin held
+//!   v          v
+//! Fixed again, or Busy after the last attempt
 //! ```
 //!
-//! `docs/reference/check.md` lists what is told, and says what it means.
+//! `docs/reference/check.md` lists and explains the findings.
 //!
 //! # What is checked
 //!
-//! * The super block and its spare, all quorum blocks, all roots of the ring.
-//! * From the newest root: every node (checksum, kind, level, order, range), every record of every
-//!   tree, what the records of clients must have in common, that both free trees hold the same and
-//!   add up to `free_blocks`, the runs of each level, and that runs which may not overlap don't.
-//! * Every block of every run, and every item by itself: order, index, filter, key, value.
-//! * Of the newest versions of all items: what those of one inode must have in common (`inode`);
-//!   that each entry has its three items, each inode its entries in the indices, and the other way
-//!   round (`differences`); that the root directory leads to every directory (`directories`).
-//! * That every block of the volume is in exactly one place: free, freed, lent, quarantined, a
-//!   reserve, a node, a run, or a file. Blocks in two are told as doubles, blocks in none as leaks.
+//! * The super block and its spare, all quorum blocks, and all roots of the ring.
+//! * Starting from the newest root: every node (checksum, kind, level, order, range), every record
+//!   of every tree, the consistency of each client's records, that both free trees hold the same
+//!   extents and add up to `free_blocks`, the run count of each level, and that runs overlap only
+//!   where they may.
+//! * Every block of every run, and every item in isolation: order, index, filter, key, value.
+//! * Across the newest versions of all items: the consistency of each inode's items (`inode`); that
+//!   each directory entry has its three items, and that inodes and index entries match in both
+//!   directions (`differences`); that every directory is reachable from the root directory
+//!   (`directories`).
+//! * That every block has exactly one owner: free, freed, lent, quarantined, a reserve, a node, a
+//!   run, or a file. Blocks with two owners are reported as [`Id::Double`], blocks with none as
+//!   [`Id::Leak`].
 //!
 //! # Passes and memory
 //!
-//! Nodes are read once; blocks of runs twice, and a third time if entries and indices differ.
-//! Memory is a fixed part, and so much for each block of the volume, whatever is on it: three bits
-//! in the map, 0.2 bytes of runs and 0.5 bytes of directories. There is no table of inodes. What
-//! there is more of than memory was carved for is not checked, and [`Check::limit`] says so.
+//! Nodes are read once. Run blocks are read twice, and a third time if entries or indexes differ.
+//! Memory is a fixed part plus an amount per volume block, regardless of the contents: three bits
+//! for the block map, 0.2 bytes for runs and 0.5 bytes for directories. There is no inode table.
+//! Anything that exceeds its table is not checked, and [`Check::limit`] reports that.
 //!
-//! # A volume in use
+//! # Checking a volume in use
 //!
-//! What a root leads to is never changed, only used again when a newer root is there. So a check
-//! that finds all as its root says has seen one state of the volume, even if that is no longer the
-//! newest. If a block is not what the root promised, and a newer root is there at the end, the
-//! check is made again, and after [`ATTEMPTS`] it ends as [`busy`](Check::is_busy): nothing is
-//! known then. Fixed blocks that may be being written are read several times.
+//! Blocks reachable from a root are never modified, and are reused only after a newer root exists.
+//! A check in which every block matches its reference has therefore seen one consistent state, even
+//! if that is no longer the newest. If a block does not match its reference and a newer root exists
+//! at the end, the check restarts. After [`ATTEMPTS`] attempts it ends as [`busy`](Check::is_busy),
+//! with no result. Fixed blocks, which may be in the middle of a write, are read several times.
 //!
-//! Somebody may keep what the root leads to from being used again. If that was so until all was
-//! read, and the newer root is of the same term, what was not as promised is damage all the same:
-//! see [`pin`](Check::pin).
+//! The caller may hold a pin that prevents reuse of the root's blocks. If the pin held until
+//! everything was read and the newer root is from the same term, a mismatch is real corruption; see
+//! [`pin`](Check::pin).
 //!
 //! # Invariants
 //!
-//! * It ends, whatever the blocks hold: nodes are visited once, runs and attempts are bounded.
-//! * What is damaged is told, and checking goes on beside it. What could be a mere consequence of
-//!   something unreadable is not told: items are compared only if all of them could be read, leaks
-//!   are told only if everything that could have named the blocks was.
-//! * A step looks at one node, or at a bounded number of items, or passes once over a table.
+//! * The check terminates on any input: each node is visited once, and runs and attempts are
+//!   bounded.
+//! * Corruption is reported and checking continues around it. Findings that could merely result
+//!   from unreadable blocks are suppressed: items are cross-checked only if all were readable
+//!   (`items_partial` is false), and leaks are reported only if every possible owner was (`partial`
+//!   is false).
+//! * One unit of work handles one node, a bounded number of items, or one pass over a table.
 //!
-//! A root that was being written when power failed can't be told from one that was damaged later:
-//! both are told, as what stands in the ring beside the newest root.
-//!
-//! What this module deliberately doesn't know: how to repair anything.
+//! A root torn by a power failure cannot be distinguished from one that was corrupted later. Both
+//! are reported as [`Id::Ring`].
 
 mod clients;
 mod differences;
@@ -98,26 +102,26 @@ use finding::Log;
 use items::Items;
 use map::Map;
 use outrider_hal::{BlockOp, BlockRequest, Completion, IoError, Tag};
-use records::{Claim, Ground, Records};
+use records::{Claim, Context, Records};
 use run::{Progress, RunCheck};
 use runs::{Clash, Runs};
 use walk::{Advance, Walk};
 
-/// How often a check is made of a volume that changes meanwhile.
+/// Maximum number of attempts on a volume that changes during the check.
 pub const ATTEMPTS: u32 = 5;
-/// How often a fixed block is read that is not as it should be.
+/// Number of reads of a fixed block before it is reported as invalid.
 const READS: u32 = 3;
-/// Items that a step looks at.
+/// Units of work per step.
 const BATCH: u32 = 128;
 const JOB: RequestId = RequestId { index: 0, generation: 0 };
 const TAG_FIXED: Tag = Tag(Cache::TAGS);
 const ROOTS: u64 = 2 * ROOT_PAIRS;
-/// The super block, its spare, the quorum blocks, the ring.
+/// Number of fixed blocks: the super block, its spare, the quorum blocks and the ring.
 const FIXED: u64 = 2 + SLOTS as u64 + ROOTS;
 
-/// What the cache of a check needs, for a volume of so many blocks.
+/// The cache limits for checking a volume of `blocks` blocks.
 const fn limits(blocks: u64) -> Limits {
-    // All of a run, and more where there are many runs to be merged.
+    // Enough for a whole run, and more on large volumes, which have many runs to merge.
     let frames = if blocks / 32 < 2048 { blocks as u32 / 32 } else { 2048 };
     Limits {
         frames: if frames < 320 { 320 } else { frames },
@@ -156,7 +160,7 @@ impl TreeName {
         TreeName::Quarantine,
     ];
 
-    /// The number of the kind in its nodes, and the field of the root that leads to it.
+    /// The tree's kind number as stored in its nodes, and its field in the root block.
     fn place(self, root: &RootBlock) -> (u8, &TreeRoot) {
         match self {
             TreeName::FreeByBlock => (1, &root.free_by_block),
@@ -178,28 +182,28 @@ impl TreeName {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The fixed block of this number is read.
+    /// Reading the fixed block with this index.
     Fixed(u64),
-    /// The reserve of this number is claimed.
+    /// Claiming the reserve with this index.
     Reserves(usize),
-    /// The tree of this number is walked.
+    /// Walking the tree with this index.
     Trees(usize),
-    /// The client, or the extent of numbers, of this place is looked at.
+    /// Checking the client, and the range of lent numbers, with this index.
     Clients(usize),
-    /// Free extents that only one tree has are looked for from here on.
+    /// Searching from this block for extents that are in only one free tree.
     FreeTrees(BlockNo),
-    /// The runs of this place in an order are held against each other.
+    /// Comparing the run at this sorted position with its predecessor.
     Clashes(Clash, usize),
-    /// The run of this place is checked.
+    /// Checking the run with this index.
     Runs(usize),
-    /// What all items must have in common.
+    /// Cross-checking all items.
     Items,
-    /// Blocks that nobody has are looked for from here on.
+    /// Searching from this block for blocks without an owner.
     Leaks(BlockNo),
-    /// The root of this number is read again.
-    Look(u64),
-    /// Whether the pin has held is asked.
-    Doubt,
+    /// Rereading the ring block with this index, to detect a newer root.
+    Reread(u64),
+    /// Waiting for the caller to report whether the pin held.
+    ConfirmPin,
     Done,
     Busy,
 }
@@ -213,16 +217,16 @@ pub struct Check<'m> {
     pins: Pins<'m>,
     map: Map<'m>,
     buffer: Option<&'m mut Block>,
-    /// Reads of the fixed block of the phase that have shown nothing good.
+    /// Number of failed reads of the current fixed block.
     reads: u32,
     root: Option<Root>,
     /// The newest commit that a voter has seen confirmed.
     confirmed: (Term, CommitNo),
-    /// A newer root than that has been seen.
+    /// A root newer than `root` has been seen.
     is_outdated: bool,
-    /// So has one of a later term.
+    /// A root from a later term has been seen.
     is_of_old_term: bool,
-    /// Somebody keeps what the root leads to.
+    /// The caller holds a pin on the blocks reachable from `root`.
     is_pinned: bool,
     walk: Walk,
     records: Records,
@@ -230,7 +234,7 @@ pub struct Check<'m> {
     clients: Clients<'m>,
     run: Option<RunCheck>,
     items: Items<'m>,
-    /// Something that could have named blocks was not read.
+    /// A structure that could own blocks was not read.
     partial: bool,
     /// Not all items could be read.
     items_partial: bool,
@@ -240,7 +244,7 @@ pub struct Check<'m> {
 }
 
 impl<'m> Check<'m> {
-    /// Carves the check of a volume whose super block, or its spare, was verified.
+    /// Carves a checker for a volume whose super block, or its spare, has been verified.
     pub fn carve(arena: &mut Arena<'m>, volume: &Super) -> Result<Check<'m>, ArenaFull> {
         let (blocks, limits) = (volume.blocks(), limits(volume.blocks()));
         let mut pins = Pins::carve(arena, &limits)?;
@@ -273,43 +277,44 @@ impl<'m> Check<'m> {
         })
     }
 
-    /// The next finding. The check goes on only while there is room for more.
+    /// Takes the next finding. The check pauses while its queue of findings is full.
     pub fn poll_finding(&mut self) -> Option<Finding> {
         self.log.findings.pop_front()
     }
 
-    /// Whether the check has come to its end.
+    /// Whether the check has ended.
     #[must_use]
     pub fn is_done(&self) -> bool {
         matches!(self.phase, Phase::Done | Phase::Busy)
     }
 
-    /// Whether the volume was changed too fast to be checked: nothing is known, and what was told
-    /// means nothing.
+    /// Whether the volume changed too fast to be checked. If so there is no result, and all
+    /// findings must be discarded.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.phase == Phase::Busy
     }
 
-    /// Which attempt this is, from 1. When it changes, what was told before means nothing.
+    /// The number of the current attempt, from 1. When it changes, earlier findings must be
+    /// discarded.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// Of what there is too much for the memory that was carved, if of anything.
+    /// The table that overflowed, if any.
     #[must_use]
     pub fn limit(&self) -> Option<Limit> {
         self.log.limit
     }
 
-    /// Whether what items have in common was checked: not if some could not be read.
+    /// Whether the items were cross-checked. They are not if some were unreadable.
     #[must_use]
     pub fn are_items_compared(&self) -> bool {
         self.is_done() && !self.items_partial
     }
 
-    /// What was looked at so far.
+    /// Counts of what has been checked so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         Counts { findings: self.log.count, ..self.counts }
@@ -321,31 +326,31 @@ impl<'m> Check<'m> {
         self.root.as_ref().filter(|_| !matches!(self.phase, Phase::Fixed(_)))
     }
 
-    /// Somebody has kept what the [root](Self::root) leads to from being used again since before
-    /// the ring was read, and goes on with that. To be said in each attempt anew.
+    /// Declares that the caller has pinned the blocks reachable from the [root](Self::root) since
+    /// before the ring was read, and keeps them pinned. Must be called again in each attempt.
     pub fn pin(&mut self) {
         self.is_pinned = true;
     }
 
-    /// Whether nothing more is known unless the pin has held: ask now, and say it by
+    /// Whether the result depends on the pin having held. The caller must find out now and call
     /// [`pin_held`](Self::pin_held).
     #[must_use]
     pub fn doubts_pin(&self) -> bool {
-        self.phase == Phase::Doubt
+        self.phase == Phase::ConfirmPin
     }
 
-    /// Whether the pin has held without a break until the check [doubted](Self::doubts_pin) it.
+    /// Reports whether the pin held continuously until the check [asked](Self::doubts_pin).
     pub fn pin_held(&mut self, held: bool) {
-        if self.phase == Phase::Doubt {
+        if self.phase == Phase::ConfirmPin {
             match held {
                 true => self.phase = Phase::Done,
-                false => self.begin_again_or_end(),
+                false => self.restart_or_give_up(),
             }
             self.runnable = true;
         }
     }
 
-    /// The fixed block that the phase is about.
+    /// The fixed block that the current phase reads.
     fn fixed_blkno(&self) -> Option<BlockNo> {
         let ring = 2 + SLOTS as u64;
         match self.phase {
@@ -353,7 +358,7 @@ impl<'m> Check<'m> {
             Phase::Fixed(1) => Some(spare_blkno(self.volume.blocks())),
             Phase::Fixed(number) if number < ring => Some(QUORUM_BLKNO.plus(number - 2)),
             Phase::Fixed(number) if number < FIXED => Some(ROOT_BLKNO.plus(number - ring)),
-            Phase::Look(number) if number < ROOTS => Some(ROOT_BLKNO.plus(number)),
+            Phase::Reread(number) if number < ROOTS => Some(ROOT_BLKNO.plus(number)),
             Phase::Fixed(_)
             | Phase::Reserves(_)
             | Phase::Trees(_)
@@ -363,8 +368,8 @@ impl<'m> Check<'m> {
             | Phase::Runs(_)
             | Phase::Items
             | Phase::Leaks(_)
-            | Phase::Look(_)
-            | Phase::Doubt
+            | Phase::Reread(_)
+            | Phase::ConfirmPin
             | Phase::Done
             | Phase::Busy => None,
         }
@@ -385,11 +390,11 @@ impl<'m> Check<'m> {
         };
         let verdict = match result {
             Err(error) => Err(Wrong::Io(*error)),
-            Ok(()) => self.judge_fixed(id, blkno, block).map_err(Wrong::Corrupt),
+            Ok(()) => self.verify_fixed(id, blkno, block).map_err(Wrong::Corrupt),
         };
         self.reads += 1;
         match verdict {
-            // Somebody may be writing it.
+            // A write to the block may be in flight; read it again.
             Err(_) if self.reads < READS => return,
             Err(wrong) => self.log.put(id, Extent::new(blkno, 1), wrong),
             Ok(()) => {}
@@ -397,17 +402,17 @@ impl<'m> Check<'m> {
         (self.phase, self.reads) = (Phase::Fixed(number + 1), 0);
     }
 
-    fn on_look(&mut self, number: u64, blkno: BlockNo, block: &Block) {
+    fn on_reread(&mut self, number: u64, blkno: BlockNo, block: &Block) {
         let (volume, blocks) = (self.volume.volume(), self.volume.blocks());
         let root = Root::open(block, &volume, blkno, blocks).ok();
         let newest = self.root.as_ref().map(Root::rank);
         self.is_outdated |= root.is_some_and(|root| Some(root.rank()) > newest);
         let term = self.root.as_ref().map(Root::term);
         self.is_of_old_term |= root.is_some_and(|root| Some(root.term()) > term);
-        self.phase = Phase::Look(number + 1);
+        self.phase = Phase::Reread(number + 1);
     }
 
-    fn judge_fixed(&mut self, id: Id, blkno: BlockNo, block: &Block) -> Result<(), Corruption> {
+    fn verify_fixed(&mut self, id: Id, blkno: BlockNo, block: &Block) -> Result<(), Corruption> {
         let (volume, blocks) = (self.volume.volume(), self.volume.blocks());
         match id {
             Id::Super | Id::Spare => match Unverified::new(block).verify(blkno, blocks) {
@@ -441,7 +446,7 @@ impl<'m> Check<'m> {
         }
     }
 
-    /// The newest root is known, if there is one.
+    /// Continues after the ring has been read and the newest root, if any, is known.
     fn begin_reserves(&mut self) {
         match &self.root {
             Some(root) => {
@@ -459,8 +464,8 @@ impl<'m> Check<'m> {
         }
     }
 
-    /// Forgets all that was found, and begins again.
-    fn begin_again(&mut self) {
+    /// Discards all results and starts the next attempt.
+    fn restart(&mut self) {
         self.attempt += 1;
         (self.phase, self.root) = (Phase::Fixed(0), None);
         self.confirmed = (Term::NONE, CommitNo(0));
@@ -508,7 +513,7 @@ impl<'m> Check<'m> {
         }
     }
 
-    /// What the root says of the trees.
+    /// Checks the root's totals against the trees.
     fn check_sums(&mut self) {
         let root = self.root.as_ref().expect("there is a root");
         let extent = Extent::new(root_blkno(root), 1);
@@ -547,19 +552,19 @@ impl<'m> Check<'m> {
             }
             Advance::Item(blkno, key, value) => {
                 self.counts.records += 1;
-                let mut ground = Ground {
+                let mut context = Context {
                     map: &mut self.map,
                     runs: &mut self.runs,
                     clients: &mut self.clients,
                     counts: &mut self.counts,
                     log: &mut self.log,
                 };
-                if let Err(what) = self.records.take(name, (blkno, key, value), &mut ground) {
+                if let Err(what) = self.records.take(name, (blkno, key, value), &mut context) {
                     self.records.set_partial(name);
                     self.log.put(Id::Record, Extent::new(blkno, 1), what);
                 }
             }
-            Advance::Damaged(error) => {
+            Advance::Corrupt(error) => {
                 self.records.set_partial(name);
                 self.log.put(Id::Node, Extent::new(failed_at(error), 1), error);
             }
@@ -645,8 +650,8 @@ impl<'m> Check<'m> {
         let volume = self.volume.volume();
         let name_key = &self.volume.fields().name_key;
         let volume_blocks = self.volume.blocks();
-        let ground = run::Ground { volume: &volume, volume_blocks, name_key };
-        match run.step(&ground, &mut self.cache, &mut self.pins, &mut self.log)? {
+        let context = run::Context { volume: &volume, volume_blocks, name_key };
+        match run.step(&context, &mut self.cache, &mut self.pins, &mut self.log)? {
             Progress::More => {}
             Progress::Done { whole, items } => {
                 self.items_partial |= !whole;
@@ -669,7 +674,7 @@ impl<'m> Check<'m> {
     }
 
     fn step_items(&mut self) -> Result<(), Stop> {
-        let mut ground = items::Ground {
+        let mut context = items::Context {
             volume_blocks: self.volume.blocks(),
             runs: &self.runs,
             clients: &mut self.clients,
@@ -677,7 +682,7 @@ impl<'m> Check<'m> {
             counts: &mut self.counts,
             log: &mut self.log,
         };
-        if self.items.step(&mut ground, &mut self.cache, &mut self.pins)? == More::No {
+        if self.items.step(&mut context, &mut self.cache, &mut self.pins)? == More::No {
             self.phase = Phase::Leaks(FIRST_BLKNO);
         }
         Ok(())
@@ -689,30 +694,30 @@ impl<'m> Check<'m> {
                 self.log.put(Id::Leak, leak, Wrong::MISMATCH);
                 self.phase = Phase::Leaks(leak.end());
             }
-            None if self.log.is_stale => self.phase = Phase::Look(0),
+            None if self.log.is_stale => self.phase = Phase::Reread(0),
             None => self.phase = Phase::Done,
         }
     }
 
-    /// The ring has been read again.
+    /// Decides how to end after the ring has been reread.
     fn finish(&mut self) {
         if !self.is_outdated {
             self.phase = Phase::Done;
         } else if self.is_pinned && !self.is_of_old_term {
-            self.phase = Phase::Doubt;
+            self.phase = Phase::ConfirmPin;
         } else {
-            self.begin_again_or_end();
+            self.restart_or_give_up();
         }
     }
 
-    fn begin_again_or_end(&mut self) {
+    fn restart_or_give_up(&mut self) {
         match self.attempt {
             ATTEMPTS.. => self.phase = Phase::Busy,
-            _ => self.begin_again(),
+            _ => self.restart(),
         }
     }
 
-    /// One extent of what was found is claimed.
+    /// Claims one pending extent in the block map. Returns false if none was pending.
     fn step_claim(&mut self) -> bool {
         let Some(Claim { extent, item }) = self.records.claims.pop() else { return false };
         let (double, rest) = self.map.claim(extent);
@@ -721,7 +726,7 @@ impl<'m> Check<'m> {
         }
         if !rest.is_empty() {
             let rest = Claim { extent: rest, item };
-            self.records.claims.push(rest).map_err(drop).expect("it was taken from there");
+            self.records.claims.push(rest).map_err(drop).expect("an entry was just popped");
         }
         true
     }
@@ -729,8 +734,8 @@ impl<'m> Check<'m> {
     fn step_phase(&mut self) -> Result<(), Stop> {
         match self.phase {
             Phase::Fixed(FIXED) => self.begin_reserves(),
-            Phase::Look(ROOTS) => self.finish(),
-            Phase::Fixed(_) | Phase::Look(_) | Phase::Doubt | Phase::Done | Phase::Busy => {
+            Phase::Reread(ROOTS) => self.finish(),
+            Phase::Fixed(_) | Phase::Reread(_) | Phase::ConfirmPin | Phase::Done | Phase::Busy => {
                 self.runnable = false;
             }
             Phase::Reserves(number) => self.step_reserves(number),
@@ -745,7 +750,7 @@ impl<'m> Check<'m> {
         Ok(())
     }
 
-    /// Some of the work, and whether there is more that can be done at once.
+    /// Does one unit of work and returns whether more can be done immediately.
     fn work(&mut self) -> More {
         if !self.runnable || !self.log.has_room() {
             return More::No;
@@ -760,7 +765,7 @@ impl<'m> Check<'m> {
             }
             Err(Stop::Wait(_)) => self.runnable = false,
             Err(Stop::Fail(error)) => {
-                // A block that was whole can't be read again.
+                // A block that verified earlier can no longer be read.
                 (self.partial, self.items_partial) = (true, true);
                 self.log.put(Id::RunItems, Extent::new(failed_at(error), 1), error);
                 self.cache.release(&mut self.pins);
@@ -775,20 +780,20 @@ impl<'m> Check<'m> {
     }
 }
 
-/// Where this root stands.
+/// The address of this root.
 fn root_blkno(root: &Root) -> BlockNo {
     BlockNo(root.fields().header.blkno.get())
 }
 
-/// Whether two super blocks say the same, wherever they stand.
+/// Whether two super blocks are equal apart from their address and checksum.
 fn is_same(one: &Super, other: &Super) -> bool {
-    let placeless = |read: &Super| {
+    let without_address = |read: &Super| {
         let mut fields = *read.fields();
         fields.header.crc = 0.into();
         fields.header.blkno = 0.into();
         fields
     };
-    placeless(one) == placeless(other)
+    without_address(one) == without_address(other)
 }
 
 impl<'m> OnDevice<'m> for Check<'m> {
@@ -823,7 +828,7 @@ impl<'m> OnDevice<'m> for Check<'m> {
         };
         match self.phase {
             Phase::Fixed(number) => self.on_fixed(number, blkno, buffer, &completion.result),
-            Phase::Look(number) => self.on_look(number, blkno, buffer),
+            Phase::Reread(number) => self.on_reread(number, blkno, buffer),
             _ => {}
         }
         self.buffer = Some(buffer);
@@ -831,7 +836,7 @@ impl<'m> OnDevice<'m> for Check<'m> {
     }
 }
 
-/// The block that an error names.
+/// The block that an error refers to.
 fn failed_at(error: Error) -> BlockNo {
     match error {
         Error::Corrupt { blkno, .. } | Error::Io { blkno, .. } => blkno,

@@ -1,12 +1,13 @@
-//! Clients, and what is recorded of each in four trees.
+//! Cross-checks of each client's records in the clients, loans, open transactions and quarantine
+//! trees.
 //!
 //! # Invariants
 //!
-//! * Records of clients come first and in the order of their numbers, so that each is found by
-//!   bisection.
-//! * Memory is bounded; of clients beyond it nothing is told.
+//! * Client records are added first and in ID order, so `clients` can be binary-searched.
+//! * Memory is bounded; nothing is reported about clients that do not fit.
 //!
-//! What this module deliberately doesn't know: which blocks are lent, which is the map's.
+//! Lent blocks are tracked by the block map; this module tracks only lent inode numbers and run
+//! IDs.
 
 use super::finding::{Id, Log, Wrong};
 use super::table::Table;
@@ -15,9 +16,9 @@ use crate::format::extent::Extent;
 use crate::format::records::{ClientPart, ClientRecord, ClientState, Pool};
 use crate::format::{BlockNo, ClientId, Ino};
 
-/// Clients that memory is carved for, mounted or evicted.
+/// Capacity of the client table, counting mounted and evicted clients.
 const CLIENTS: u32 = 1024;
-/// Extents of numbers that memory is carved for: a few for each client, as a rule it has two.
+/// Capacity of the table of lent number ranges: several per client, which usually has two.
 const NUMBERS: u32 = 8192;
 
 #[derive(Clone, Copy)]
@@ -25,14 +26,14 @@ struct Client {
     number: ClientId,
     leaf: BlockNo,
     state: Option<ClientState>,
-    /// Whether the record speaks of an answer to a transaction, and to a loan request.
+    /// Whether the record refers to a stored transaction reply, and to a stored loan reply.
     says: [bool; 2],
     has: [bool; 2],
     open_seqs: u32,
     has_journal: bool,
 }
 
-/// Numbers that are lent.
+/// A range of lent inode numbers or run IDs.
 #[derive(Clone, Copy)]
 struct Numbers {
     pool: u8,
@@ -44,7 +45,7 @@ struct Numbers {
 pub(super) struct Clients<'m> {
     clients: Table<'m, Client>,
     numbers: Table<'m, Numbers>,
-    /// Where the search for lent inodes goes on.
+    /// The index in `numbers` at which the search for lent inodes resumes.
     next_lent: usize,
 }
 
@@ -73,7 +74,7 @@ impl<'m> Clients<'m> {
         self.next_lent = 0;
     }
 
-    /// Whether there are more clients, and more numbers, than were kept.
+    /// Whether the client table, and the table of number ranges, overflowed.
     pub(super) fn are_full(&self) -> (bool, bool) {
         (self.clients.is_full(), self.numbers.is_full())
     }
@@ -87,7 +88,7 @@ impl<'m> Clients<'m> {
         self.clients.get_mut(at.ok()?)
     }
 
-    /// A record of a client, in the order of the tree; false if it belongs to no client.
+    /// Adds a record from the clients tree, in key order. Returns false if its client is missing.
     pub(super) fn take_part(
         &mut self,
         number: ClientId,
@@ -113,18 +114,18 @@ impl<'m> Clients<'m> {
         true
     }
 
-    /// Whether there is such a client; true too if that isn't known.
+    /// Whether the client exists. Also true if that is unknown because the table overflowed.
     pub(super) fn has(&mut self, number: ClientId) -> bool {
         self.clients.is_full() || self.find(number).is_some()
     }
 
-    /// An open transaction; false if it belongs to no client.
+    /// Counts an open transaction. Returns false if its client is missing.
     pub(super) fn take_open_seq(&mut self, number: ClientId) -> bool {
         let is_full = self.clients.is_full();
         self.find(number).map(|client| client.open_seqs += 1).is_some() || is_full
     }
 
-    /// Numbers that are lent.
+    /// Adds ranges of lent numbers.
     pub(super) fn take_numbers(&mut self, pool: Pool, extents: &[Extent], leaf: BlockNo) {
         for extent in extents {
             let (first, end) = (extent.start().0, extent.end().0);
@@ -132,7 +133,7 @@ impl<'m> Clients<'m> {
         }
     }
 
-    /// Gets ready to be asked for numbers.
+    /// Sorts the lent number ranges for lookups.
     pub(super) fn sort(&mut self) {
         self.numbers.sort_unstable_by_key(|lent| (lent.pool, lent.first));
         self.next_lent = 0;
@@ -142,7 +143,7 @@ impl<'m> Clients<'m> {
         self.numbers.len()
     }
 
-    /// Tells if the numbers of this place are lent a second time.
+    /// Reports if the range at index `at` overlaps its predecessor.
     pub(super) fn check_numbers(&self, at: usize, log: &mut Log) {
         let numbers = &self.numbers;
         if let Some(before) = at.checked_sub(1).and_then(|before| numbers.get(before))
@@ -155,8 +156,8 @@ impl<'m> Clients<'m> {
         }
     }
 
-    /// Whether this number is lent to somebody as one to be used. Inodes are asked for in the order
-    /// of their numbers.
+    /// Whether this inode number is in a loan, and thus supposedly unused. Queries must come in
+    /// ascending order.
     pub(super) fn is_ino_lent(&mut self, ino: Ino) -> bool {
         let pool = Pool::Inodes as u8;
         let numbers = &self.numbers;
@@ -168,7 +169,7 @@ impl<'m> Clients<'m> {
         numbers.get(self.next_lent).is_some_and(|lent| lent.pool == pool && lent.first <= ino.0)
     }
 
-    /// Whether the number of a run is lent as one to be used.
+    /// Whether this run ID is in a loan, and thus supposedly unused.
     pub(super) fn is_run_lent(&self, run: u64) -> bool {
         let numbers = &self.numbers;
         let place = (Pool::RunIds as u8, run);
@@ -177,7 +178,7 @@ impl<'m> Clients<'m> {
         lent.is_some_and(|lent| lent.pool == place.0 && run < lent.end)
     }
 
-    /// Tells what is wrong with the client of this place.
+    /// Reports the inconsistencies of the client at index `at`.
     pub(super) fn check(&self, at: usize, log: &mut Log) {
         let Some(client) = self.clients.get(at) else { return };
         let extent = Extent::new(client.leaf, 1);

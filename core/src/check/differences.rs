@@ -1,42 +1,40 @@
-//! Two large sets are compared in little memory: what only one of them has is left over, and named.
+//! Computes the symmetric difference of two large sets in little memory, with an invertible Bloom
+//! lookup table (Goodrich and Mitzenmacher, 2011; Eppstein, Goodrich, Uyeda and Varghese, 2011).
 //!
-//! The sets are streams: each element goes in with the sign of its set. A bucket holds the sum of
-//! the signs, the exclusive or of the elements, and the sum of their hashes, of those elements that
-//! fall into it; each falls into three. What both sets have cancels out. A bucket with one element
-//! left shows it; taking it out of its other buckets lays bare more. (An invertible Bloom lookup
-//! table: Goodrich and Mitzenmacher, 2011; Eppstein, Goodrich, Uyeda and Varghese, 2011.)
+//! The sets are streamed in, each element with the sign of its set. An element hashes to three
+//! buckets. Each bucket holds the sum of its elements' signs, their XOR, and the signed sum of
+//! their hashes, so elements in both sets cancel out. A bucket with a single element left reveals
+//! it, and removing that element from its other buckets (*peeling*) reveals more.
 //!
 //! # Invariants
 //!
-//! * Sets that are equal leave every bucket empty, whatever their size. Sets that differ leave some
-//!   bucket that is not, but with a probability of 2^-64.
-//! * Differences are named as long as there are not many more than half as many as buckets.
-//!
-//! What this module deliberately doesn't know: what elements mean.
+//! * Equal sets of any size leave every bucket empty. Different sets leave a non-empty bucket,
+//!   except with probability 2^-64.
+//! * Differences can be listed as long as they number no more than about half of [`BUCKETS`].
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::key::{Key, KeyBytes};
 use siphasher::sip::SipHasher13;
 use zerocopy::IntoBytes;
 
-/// Buckets of the table.
+/// Number of buckets.
 const BUCKETS: usize = 3 * 2048;
-/// Buckets that an element falls into, each in its own third of the table.
+/// Number of buckets per element, one in each third of the table.
 const PROBES: usize = 3;
 
-/// Which two sets are compared.
+/// The pair of sets being compared. Each variant lists the fields of its elements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(super) enum Pair {
     /// Entries by name, and by position: directory, position, hash of the name.
     Entry = 1,
-    /// Entries by position, and links back: directory, position, inode.
+    /// Entries by position, and back references: directory, position, inode.
     Link = 2,
     /// The index by metadata change, and inodes: sequence number, inode.
     Meta = 3,
     /// The index by data change, and files: sequence number, inode.
     Data = 4,
-    /// The index of orphans, and inodes without names: inode.
+    /// The orphan index, and inodes without links: inode.
     Orphan = 5,
 }
 
@@ -44,21 +42,22 @@ pub(super) enum Pair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Element {
     pub(super) pair: Pair,
-    /// What it is found by.
+    /// The fields that identify the element.
     pub(super) at: [u64; 3],
-    /// Hash of what else must be equal.
+    /// Hash of the other data that must match.
     pub(super) digest: u64,
 }
 
 /// An element that only one of the sets has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Difference {
-    /// The item that it was made of.
+    /// The key of the item that the element came from.
     pub(super) key: KeyBytes,
     pub(super) element: Element,
     pub(super) is_first: bool,
-    /// The other set has another element in its place, which is told with it.
-    pub(super) is_told: bool,
+    /// The other set has a different element at the same position, and the two are reported as one
+    /// finding.
+    pub(super) is_reported: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -94,7 +93,7 @@ impl Element {
         Some(Element { pair, at: [a, b, c], digest })
     }
 
-    /// The item it was made of.
+    /// The key of the item that the element came from.
     fn key(&self, is_first: bool) -> Key {
         use crate::format::{Ino, Seq};
         let [a, b, c] = self.at;
@@ -133,12 +132,12 @@ impl<'m> Differences<'m> {
         SipHasher13::new_with_key(&self.key).hash(words.as_bytes())
     }
 
-    /// The hash of something else that must be equal.
+    /// Hashes data for [`Element::digest`].
     pub(super) fn digest(&self, bytes: &[u8]) -> u64 {
         SipHasher13::new_with_key(&self.key).hash(bytes)
     }
 
-    /// Puts in an element of the first set, or of the second.
+    /// Inserts an element of the first or the second set.
     pub(super) fn put(&mut self, element: &Element, is_first: bool) {
         self.mix(element, if is_first { 1 } else { -1 });
     }
@@ -159,8 +158,8 @@ impl<'m> Differences<'m> {
         }
     }
 
-    /// Names what can be seen by one look at each bucket; false when there was nothing to be seen.
-    pub(super) fn look(&mut self) -> bool {
+    /// Makes one peeling pass over all buckets. Returns false if it decoded nothing.
+    pub(super) fn peel(&mut self) -> bool {
         let before = self.len;
         for at in 0..self.buckets.len() {
             let bucket = self.buckets[at];
@@ -174,19 +173,19 @@ impl<'m> Differences<'m> {
             };
             let is_first = bucket.count == 1;
             let key = element.key(is_first).into();
-            self.found[self.len] = Some(Difference { key, element, is_first, is_told: false });
+            self.found[self.len] = Some(Difference { key, element, is_first, is_reported: false });
             self.len += 1;
             self.mix(&element, -bucket.count);
         }
         self.len > before
     }
 
-    /// Whether there are differences that could not be named.
-    pub(super) fn is_left(&self) -> bool {
+    /// Whether some differences could not be decoded.
+    pub(super) fn has_undecoded(&self) -> bool {
         self.buckets.iter().any(|bucket| !bucket.is_empty())
     }
 
-    /// Puts what was named into the order of the items.
+    /// Sorts the decoded differences by item key.
     pub(super) fn sort(&mut self) {
         let place = |found: &Option<Difference>| {
             found.map(|found| (found.element.pair, found.element.at[0], found.element.at[1]))
@@ -195,20 +194,20 @@ impl<'m> Differences<'m> {
         found.sort_unstable_by_key(|found| {
             (place(found), found.map(|found| (!found.is_first, found.element)))
         });
-        // Two elements in one place are one difference. Of an index each is one of its own.
+        // Two elements at one position are one difference, except in an index, where each counts.
         for at in 1..found.len() {
             if place(&found[at - 1]) == place(&found[at])
                 && let [Some(one), Some(other)] = &mut found[at - 1..=at]
                 && one.is_first
                 && !other.is_first
             {
-                other.is_told = matches!(one.element.pair, Pair::Entry | Pair::Link);
+                other.is_reported = matches!(one.element.pair, Pair::Entry | Pair::Link);
             }
         }
         found.sort_unstable_by_key(|found| found.map(|found| found.key));
     }
 
-    /// What was named as this number.
+    /// The decoded difference with this index.
     pub(super) fn get(&self, at: usize) -> Option<Difference> {
         self.found[..self.len].get(at).copied().flatten()
     }

@@ -1,20 +1,20 @@
-//! Whether the root directory leads to every directory.
+//! Checks that every directory is reachable from the root directory, by detecting cycles of
+//! parents.
 //!
 //! # Invariants
 //!
-//! * Directories come in the order of their numbers, so that each is found by bisection.
-//! * Each is climbed up from at most once: what is known of it serves all below it.
-//! * Memory is bounded by [`capacity`]; with more directories than that nothing is told.
+//! * Directories are added in inode order, so `table` can be binary-searched.
+//! * Each directory is traversed at most once; its `state` then serves all its descendants.
+//! * Memory is bounded by [`capacity`]; with more directories, no cycle is reported.
 //!
-//! What this module deliberately doesn't know: names; and whether a parent that isn't there was
-//! told, which is done where entries and links back are compared.
+//! A missing parent is reported by the comparison of entries and back references, not here.
 
 use super::inode::ROOT;
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::{BlockNo, Ino};
 
-/// Directories that memory is carved for on a volume of so many blocks.
+/// Capacity of the directory table for a volume of `blocks` blocks.
 pub(super) const fn capacity(blocks: u64) -> u32 {
     let most = 65_536 + blocks / 64;
     let fit = blocks;
@@ -25,10 +25,10 @@ pub(super) const fn capacity(blocks: u64) -> u32 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Unknown,
-    /// On the way that is being climbed.
-    Passed,
-    /// The way up ends somewhere.
-    Ends,
+    /// On the path that is being followed.
+    OnPath,
+    /// The path from here has already been followed to its end.
+    Visited,
 }
 
 #[derive(Clone, Copy)]
@@ -54,12 +54,12 @@ impl<'m> Directories<'m> {
         self.table.clear();
     }
 
-    /// Adds a directory with a greater number than all before.
+    /// Adds a directory. Inode numbers must ascend.
     pub(super) fn push(&mut self, ino: Ino, parent: Ino, blkno: BlockNo) {
         self.table.push(Directory { ino, parent, blkno, state: State::Unknown });
     }
 
-    /// Whether there are more than were kept.
+    /// Whether the table overflowed.
     pub(super) fn is_full(&self) -> bool {
         self.table.is_full()
     }
@@ -72,31 +72,31 @@ impl<'m> Directories<'m> {
         self.table.binary_search_by_key(&ino, |directory| directory.ino).ok()
     }
 
-    /// Climbs up from the directory of this place. Where that leads back to one that was passed,
-    /// gives the one of that ring with the least number: each ring is told once.
+    /// Follows parents from the directory at index `from`. If that finds a new cycle, returns its
+    /// lowest-numbered directory, so each cycle is reported once.
     pub(super) fn climb(&mut self, from: usize) -> Option<(Ino, BlockNo)> {
-        let (mut at, mut ring) = (from, None);
+        let (mut at, mut cycle) = (from, None);
         while self.table[at].state == State::Unknown {
-            self.table[at].state = State::Passed;
+            self.table[at].state = State::OnPath;
             let Directory { ino, parent, .. } = self.table[at];
             let above = self.find(parent).filter(|_| ino != ROOT);
             let Some(above) = above else { break };
-            if self.table[above].state == State::Passed {
-                ring = Some(self.least(above));
+            if self.table[above].state == State::OnPath {
+                cycle = Some(self.least(above));
                 break;
             }
             at = above;
         }
         at = from;
-        while self.table[at].state == State::Passed {
-            self.table[at].state = State::Ends;
+        while self.table[at].state == State::OnPath {
+            self.table[at].state = State::Visited;
             let Some(above) = self.find(self.table[at].parent) else { break };
             at = above;
         }
-        ring.map(|at| (self.table[at].ino, self.table[at].blkno))
+        cycle.map(|at| (self.table[at].ino, self.table[at].blkno))
     }
 
-    /// The least of the ring that this one is in.
+    /// The lowest index in the cycle that contains `start`.
     fn least(&self, start: usize) -> usize {
         let (mut least, mut at) = (start, start);
         loop {

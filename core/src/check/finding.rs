@@ -1,11 +1,9 @@
-//! What a check tells: findings, each with a stable name, and counts of what was looked at.
+//! The results of a check: findings, each with a stable name, and counts of what was checked.
 //!
 //! # Invariants
 //!
-//! * A name, once released, means what it meant: a finding of another kind gets another name.
-//!   `docs/reference/check.md` lists them all, and a test compares the two.
-//!
-//! What this module deliberately doesn't know: how anything is found.
+//! * A released name keeps its meaning; a new kind of finding gets a new name.
+//!   `docs/reference/check.md` lists all names, and a test compares that list with [`Id::ALL`].
 
 use crate::error::{Corruption, Error};
 use crate::format::BlockNo;
@@ -13,25 +11,25 @@ use crate::format::extent::Extent;
 use crate::format::key::Key;
 use outrider_hal::IoError;
 
-/// Where an item stands.
+/// The location of an item: its block and key.
 pub(super) type Place = (BlockNo, Key);
 
-/// Findings that wait to be taken.
+/// Capacity of the queue of findings.
 pub(super) const FINDINGS: usize = 64;
-/// Most findings of one step: an inode can be wrong in so many ways at once.
+/// Maximum number of findings per step, which is the most that one inode can cause at once.
 pub(super) const FINDINGS_PER_STEP: usize = 16;
 
 macro_rules! ids {
     ($( $(#[doc = $doc:literal])* $variant:ident = $name:literal, )*) => {
-        /// What a finding is about.
+        /// The kind of a finding.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Id { $( $(#[doc = $doc])* $variant, )* }
 
         impl Id {
-            /// All there are.
+            /// All kinds.
             pub const ALL: &[Id] = &[ $( Id::$variant, )* ];
 
-            /// Its name in reports: stable.
+            /// The stable name used in reports.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $( Id::$variant => $name, )* }
@@ -49,124 +47,124 @@ ids! {
     Quorum = "E-QUORUM",
     /// A root of the ring.
     Ring = "E-RING",
-    /// There is no valid root at all, or only one before a commit that was confirmed.
+    /// There is no valid root, or the newest is older than a confirmed commit.
     Root = "E-ROOT",
     /// A node of a tree.
     Node = "E-NODE",
     /// A record in a leaf of a tree.
     Record = "E-RECORD",
-    /// Blocks that are free in one of the free trees only.
+    /// Blocks that are in only one of the two free trees.
     FreeTrees = "E-FREE-TREES",
-    /// The number of free blocks in the root.
+    /// The root's count of free blocks is wrong.
     FreeBlocks = "E-FREE-BLOCKS",
-    /// The number of runs of a level in the root.
+    /// The root's run count for a level is wrong.
     Levels = "E-LEVEL-RUNS",
-    /// Runs of which none is the newer overlap.
+    /// Two runs overlap although neither is newer than the other.
     LevelOrder = "E-LEVEL-ORDER",
-    /// A number in use that the root says was never given out.
+    /// A number is in use that, according to the root, was never assigned.
     Next = "E-NEXT",
-    /// A number that is given twice: to two runs, in two loans, or lent though it is in use.
+    /// A number is assigned twice: to two runs, in two loans, or lent while in use.
     Number = "E-NUMBER",
-    /// Something that belongs to a client of which there is no record.
+    /// A record belongs to a client that has no client record.
     Client = "E-CLIENT",
-    /// A client's open transactions don't suit its state.
+    /// A client's number of open transactions does not match its state.
     OpenSeq = "E-OPEN-SEQ",
-    /// The answers kept for a client are not those its record speaks of.
+    /// A client's stored replies do not match its record.
     Answer = "E-ANSWER",
-    /// Lists of one client and pool, or of one owner, that don't go on one behind the other.
+    /// The extent lists of one client and pool, or of one owner, are not consecutive.
     Lists = "E-LISTS",
-    /// An entry of the manifest that its run contradicts.
+    /// A manifest entry does not match its run.
     Manifest = "E-MANIFEST",
     /// An item block of a run.
     RunItems = "E-RUN-ITEMS",
-    /// A block of a run's index, or an item block that it contradicts.
+    /// An index block of a run is invalid or does not match an item block.
     RunIndex = "E-RUN-INDEX",
-    /// A block of a run's filter, or an item block with an item that it denies.
+    /// A filter block of a run is invalid or excludes an item that is present.
     RunFilter = "E-RUN-FILTER",
     /// An item in an item block.
     Item = "E-ITEM",
-    /// Blocks that are in two places.
+    /// Blocks with two owners.
     Double = "E-DOUBLE",
-    /// Blocks that are in no place.
+    /// Blocks without an owner.
     Leak = "E-LEAK",
-    /// The root directory isn't there, or isn't one.
+    /// The root inode is missing or is not a valid root directory.
     RootDirectory = "E-ROOT-DIR",
-    /// Items of an inode that isn't there.
+    /// Items belong to an inode that does not exist.
     InodeNone = "E-INODE-NONE",
-    /// An item that an inode of this type doesn't have.
+    /// An item is not valid for its inode's file type.
     InodeKind = "E-INODE-KIND",
-    /// What has neither data nor a target nor entries has a size.
+    /// A device, FIFO or socket has a nonzero size.
     InodeSize = "E-INODE-SIZE",
     /// The index by metadata change and the inodes disagree.
     MetaIndex = "E-META-INDEX",
     /// The index by data change and the files disagree.
     DataIndex = "E-DATA-INDEX",
-    /// The index of orphans and the inodes without names disagree.
+    /// The orphan index and the inodes without links disagree.
     Orphan = "E-ORPHAN",
-    /// The link count is not the number of names, or of subdirectories and 2.
+    /// The link count is not the number of names or, for a directory, 2 plus its subdirectories.
     LinkCount = "E-NLINK",
-    /// A directory with another number of names than one.
+    /// A directory has the wrong number of names: it needs one, or none once removed.
     Parent = "E-PARENT",
-    /// Directories that no way leads to from the root directory.
+    /// Directories form a cycle that is unreachable from the root directory.
     DirLoop = "E-DIR-LOOP",
     /// A removed directory has entries.
     DirRemoved = "E-DIR-REMOVED",
     /// A directory's size is not the sum of its names' lengths.
     DirSize = "E-DIR-SIZE",
-    /// An entry's position is not below the directory's next one.
+    /// An entry's position is not below the directory's `next_readdir_pos`.
     DirPos = "E-DIR-POS",
     /// An entry by name and the one by position disagree, or one is missing.
     DirentTwin = "E-DIRENT-TWIN",
-    /// An entry and the link back to it disagree, or one is missing.
+    /// An entry and its back reference disagree, or one is missing.
     Backref = "E-BACKREF",
-    /// The hash of an entry isn't that of its name.
+    /// An entry's hash does not match its name.
     DirentHash = "E-DIRENT-HASH",
-    /// A directory has two entries of one name.
+    /// A directory has two entries with the same name.
     DirentName = "E-DIRENT-NAME",
-    /// An entry says another type than the inode it names.
+    /// An entry's file type differs from that of its inode.
     DirentKind = "E-DIRENT-KIND",
-    /// The parts of an extended attribute don't make up one.
+    /// The parts of an extended attribute are incomplete or inconsistent.
     XattrParts = "E-XATTR-PARTS",
-    /// The hash of an extended attribute isn't that of its name.
+    /// An extended attribute's hash does not match its name.
     XattrHash = "E-XATTR-HASH",
-    /// An inode has two extended attributes of one name.
+    /// An inode has two extended attributes with the same name.
     XattrName = "E-XATTR-NAME",
-    /// An extended attribute's number is not below the inode's next one.
+    /// An extended attribute's ID is not below the inode's `next_xattr_id`.
     XattrNumber = "E-XATTR-NUMBER",
-    /// The parts of a symlink's target don't make up one of its size.
+    /// The parts of a symlink's target do not add up to its size.
     Symlink = "E-SYMLINK",
     /// Extents of a file overlap.
     ExtentOrder = "E-EXTENT-ORDER",
-    /// Data behind the end of a file that is not being truncated.
+    /// A file that is not being truncated has data past EOF.
     ExtentEnd = "E-EXTENT-END",
-    /// A file's counts of blocks are not those of its extents.
+    /// A file's block counts do not match its extents.
     FileBlocks = "E-FILE-BLOCKS",
-    /// Entries or indices disagree in more places than could be found out one by one.
+    /// Entries or indexes disagree in too many places to list individually.
     Unnamed = "E-UNNAMED",
 }
 
-/// What is wrong.
+/// The details of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrong {
     /// This check failed.
     Corrupt(Corruption),
     /// The device failed.
     Io(IoError),
-    /// A number is not what it must be.
+    /// A number has the wrong value.
     Count {
-        /// What is written.
+        /// The stored value.
         says: u64,
-        /// What it must be, or must be below.
+        /// The expected value, or its exclusive upper bound.
         is: u64,
     },
 }
 
 impl Wrong {
-    /// Two structures that must agree don't.
+    /// Two structures that must agree do not.
     pub(super) const MISMATCH: Wrong = Wrong::Corrupt(Corruption::Mismatch);
 
-    /// Whether it may come from a root that is out of date: something else stands where the root
-    /// says that a block is.
+    /// Whether the finding may be caused by a stale root: a block that the root refers to has been
+    /// reused.
     pub(super) fn is_stale(&self) -> bool {
         match self {
             Wrong::Corrupt(what) => what.is_stale(),
@@ -191,34 +189,34 @@ impl From<Error> for Wrong {
     }
 }
 
-/// Something that is wrong with the volume.
+/// An inconsistency found on the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Finding {
-    /// What it is about.
+    /// The kind of finding.
     pub id: Id,
-    /// The first block concerned; for an item, the block it stands in.
+    /// The first affected block; for an item, the block that contains it.
     pub blkno: BlockNo,
-    /// How many blocks are concerned.
+    /// Number of affected blocks.
     pub blocks: u64,
-    /// The item concerned, if it is one.
+    /// The key of the affected item, if any.
     pub key: Option<Key>,
-    /// What is wrong.
+    /// The details.
     pub wrong: Wrong,
 }
 
-/// Who has blocks.
+/// The kind of owner of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Holder {
     /// The free trees.
     Free,
-    /// The list of what was freed and is not yet in the free trees.
+    /// The freed tree: blocks that are not yet in the free trees.
     Freed,
-    /// Clients, to whom they are lent.
+    /// Clients' loans.
     Lent,
-    /// Nobody, until somebody is proven gone.
+    /// The quarantine: blocks that cannot be reused until a node is fenced.
     Quarantine,
-    /// The root, for commits and takeovers.
+    /// The root's commit and takeover reserves.
     Reserve,
     /// Nodes of trees.
     Nodes,
@@ -229,7 +227,7 @@ pub enum Holder {
 }
 
 impl Holder {
-    /// All there are.
+    /// All kinds.
     pub const ALL: [Holder; 8] = [
         Holder::Free,
         Holder::Freed,
@@ -241,7 +239,7 @@ impl Holder {
         Holder::Files,
     ];
 
-    /// Its name in reports: stable.
+    /// The stable name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -257,49 +255,49 @@ impl Holder {
     }
 }
 
-/// What was looked at.
+/// Counts of what was checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// Valid roots.
     pub roots: u64,
     /// Nodes of trees.
     pub nodes: u64,
-    /// Records in their leaves.
+    /// Records in the trees' leaves.
     pub records: u64,
     /// Runs.
     pub runs: u64,
-    /// Items in them, all versions.
+    /// Items in the runs, counting all versions.
     pub items: u64,
-    /// Items that count: the newest of each key, unless it is deleted.
+    /// Live items: the newest version of each key, unless it is a tombstone.
     pub items_newest: u64,
     /// Inodes.
     pub inodes: u64,
-    /// Directories among them.
+    /// Inodes that are directories.
     pub directories: u64,
-    /// Blocks by who has them, in the order of [`Holder::ALL`].
+    /// Blocks per owner, in the order of [`Holder::ALL`].
     pub blocks: [u64; Holder::ALL.len()],
     /// Findings.
     pub findings: u64,
 }
 
-/// Of what there is more than memory was carved for: it was not checked.
+/// A table that overflowed, so that its contents were not fully checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
     /// Runs.
     Runs,
     /// Clients.
     Clients,
-    /// Extents of numbers that are lent.
+    /// Ranges of lent numbers.
     Numbers,
     /// Directories.
     Directories,
 }
 
-/// Findings that wait to be taken.
+/// The queue of findings that the caller has not taken yet.
 pub(super) struct Log {
     pub(super) findings: heapless::Deque<Finding, FINDINGS>,
     pub(super) count: u64,
-    /// A finding may come from a root that is out of date.
+    /// At least one finding may be caused by a stale root.
     pub(super) is_stale: bool,
     pub(super) limit: Option<Limit>,
 }
@@ -309,24 +307,24 @@ impl Log {
         Log { findings: heapless::Deque::new(), count: 0, is_stale: false, limit: None }
     }
 
-    /// Whether what one step can find will fit.
+    /// Whether the queue has room for all findings of one step.
     pub(super) fn has_room(&self) -> bool {
         self.findings.len() + FINDINGS_PER_STEP <= FINDINGS
     }
 
-    /// Something about blocks.
+    /// Reports a finding about blocks.
     pub(super) fn put(&mut self, id: Id, extent: Extent, wrong: impl Into<Wrong>) {
         let (blkno, blocks) = (extent.start(), extent.len());
         self.add(Finding { id, blkno, blocks, key: None, wrong: wrong.into() });
     }
 
-    /// Something about blocks that an item may name.
+    /// Reports a mismatch about blocks, with the key of the item that refers to them, if any.
     pub(super) fn put_blocks(&mut self, id: Id, extent: Extent, key: Option<Key>) {
         let (blkno, blocks) = (extent.start(), extent.len());
         self.add(Finding { id, blkno, blocks, key, wrong: Wrong::MISMATCH });
     }
 
-    /// Something about an item.
+    /// Reports a finding about an item.
     pub(super) fn put_item(&mut self, id: Id, at: (BlockNo, Key), wrong: impl Into<Wrong>) {
         let (blkno, key) = at;
         self.add(Finding { id, blkno, blocks: 1, key: Some(key), wrong: wrong.into() });

@@ -1,16 +1,14 @@
-//! One inode, with all its items: what they must have in common.
+//! Cross-checks of the items of one inode.
 //!
-//! The items of an inode stand together and in the order of their kinds, the inode first. So all
-//! that can be told from them alone is told in one go through them, and what concerns items of
-//! other inodes, or of an index, goes into [`Differences`].
+//! An inode's items are adjacent and sorted by kind, the inode item first, so one pass checks
+//! everything that involves only them. Anything that involves another inode or an index is added to
+//! [`Differences`].
 //!
 //! # Invariants
 //!
-//! * Memory is fixed, however many items the inode has.
-//! * An item that can't be parsed was told with its block; here it counts for nothing.
-//! * When the inode itself is missing or can't be parsed, nothing is told that needs it.
-//!
-//! What this module deliberately doesn't know: which items there are of other inodes.
+//! * Memory is constant, however many items the inode has.
+//! * An unparsable item was already reported by the run check and is ignored here.
+//! * If the inode item is missing or unparsable, checks that depend on it are skipped.
 
 use super::differences::{Differences, Element, Pair};
 use super::finding::{Id, Log, Place, Wrong};
@@ -25,49 +23,49 @@ use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 /// The root directory.
 pub(super) const ROOT: Ino = Ino(1);
 
-/// What is known of the inode itself.
+/// The state of the inode item.
 #[derive(Clone, Copy)]
 enum Known {
-    /// There is none.
+    /// Missing.
     No,
-    /// There is one that says nothing.
+    /// Present but unparsable.
     Unreadable,
     Yes(Inode),
 }
 
 pub(super) struct InodeCheck {
     secret: NameSecret,
-    /// The lowest number that was never lent.
+    /// The lowest inode number that was never lent.
     next_ino: u64,
     ino: Ino,
-    /// Where it stands, or its first item if it isn't there.
+    /// The location of the inode item or, if that is missing, of the inode's first item.
     place: Place,
     known: Known,
-    /// It was told that items of its don't suit it.
-    is_kind_told: bool,
+    /// An [`Id::InodeKind`] finding has been reported for this inode.
+    is_kind_reported: bool,
     xattr: XattrCheck,
-    /// Entries by position: how many, how many of directories, bytes of their names.
+    /// Totals of the entries by position: their number, subdirectories, and name bytes.
     entries: u64,
     subdirs: u64,
     name_bytes: u64,
-    /// Names it has, and the directory that the last of them is in.
+    /// Number of back references, and the directory of the last one.
     names: u64,
     parent: Option<Ino>,
     entry_names: NameCheck,
-    /// Bytes of the target so far.
+    /// Bytes of the symlink target seen so far.
     target: u64,
     is_target_bad: bool,
-    /// Behind the last extent, and behind the last that holds data.
+    /// The file block after the last extent, and after the last extent that holds data.
     extent_end: u64,
     data_end: u64,
     online: u64,
     offline: u64,
 }
 
-/// What an inode has shown that concerns others.
+/// The facts about an inode that the directory check needs.
 pub(super) struct Summary {
     pub(super) is_directory: bool,
-    /// The directory it is in, of a directory that has a name.
+    /// The parent, for a directory that is linked.
     pub(super) parent: Option<Ino>,
 }
 
@@ -79,7 +77,7 @@ impl InodeCheck {
             ino: Ino(0),
             place: (BlockNo(0), Key::MIN),
             known: Known::No,
-            is_kind_told: false,
+            is_kind_reported: false,
             xattr: XattrCheck::new(secret),
             entries: 0,
             subdirs: 0,
@@ -96,22 +94,22 @@ impl InodeCheck {
         }
     }
 
-    /// Starts over, for a volume on which this is the lowest number that was never lent.
+    /// Resets the checker. `next_ino` is the lowest inode number that was never lent.
     pub(super) fn begin(&mut self, next_ino: u64) {
         *self = InodeCheck { next_ino, ..InodeCheck::new(self.secret) };
     }
 
-    /// The inode whose items are being gone through; 0 before the first.
+    /// The current inode; 0 before the first.
     pub(super) fn ino(&self) -> Ino {
         self.ino
     }
 
-    /// Where it stands, or the first of its items.
+    /// The location of the current inode's first item.
     pub(super) fn place(&self) -> Place {
         self.place
     }
 
-    /// The first item of an inode has been met; the one before was [`end`](Self::end)ed.
+    /// Starts a new inode at its first item. Call [`end`](Self::end) on the previous inode first.
     pub(super) fn enter(&mut self, ino: Ino, place: Place, log: &mut Log) {
         let next_ino = self.next_ino;
         *self = InodeCheck { next_ino, ino, place, ..InodeCheck::new(self.secret) };
@@ -120,7 +118,7 @@ impl InodeCheck {
         }
     }
 
-    /// Takes an item of the inode; the blocks of the device that it stands for.
+    /// Checks an item of the current inode and returns the device blocks that it owns, if any.
     pub(super) fn take(
         &mut self,
         item: &ItemKey,
@@ -147,13 +145,13 @@ impl InodeCheck {
                 }
             }
             ItemKey::Symlink { part, .. } => {
-                self.suits(FileKind::Symlink, place, log);
+                self.require_kind(FileKind::Symlink, place, log);
                 let size = self.inode().map_or(0, |inode| inode.size);
                 self.is_target_bad |= parse_symlink_part(value, *part, size).is_err();
                 self.target += value.len() as u64;
             }
             ItemKey::Extent { last, .. } => {
-                self.suits(FileKind::Regular, place, log);
+                self.require_kind(FileKind::Regular, place, log);
                 return self.take_extent(&FileExtent::parse(*last, value).ok()?, place, log);
             }
             ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {}
@@ -185,10 +183,10 @@ impl InodeCheck {
         }
     }
 
-    /// Tells, once, that the inode has an item that only those of another type have.
-    fn suits(&mut self, kind: FileKind, place: Place, log: &mut Log) {
-        let suits = self.inode().is_none_or(|inode| inode.kind == kind);
-        if !suits && !core::mem::replace(&mut self.is_kind_told, true) {
+    /// Reports, once per inode, if the inode is not of the type `kind` that an item requires.
+    fn require_kind(&mut self, kind: FileKind, place: Place, log: &mut Log) {
+        let is_match = self.inode().is_none_or(|inode| inode.kind == kind);
+        if !is_match && !core::mem::replace(&mut self.is_kind_reported, true) {
             log.put_item(Id::InodeKind, place, Wrong::MISMATCH);
         }
     }
@@ -206,12 +204,12 @@ impl InodeCheck {
         let element = |pair, dir: Ino, third| Element { pair, at: [dir.0, pos, third], digest };
         match *item {
             ItemKey::Dirent { dir, hash, .. } => {
-                self.suits(FileKind::Directory, place, log);
+                self.require_kind(FileKind::Directory, place, log);
                 differences.put(&element(Pair::Entry, dir, hash), true);
                 self.entry_names.take(hash, name, place, log);
             }
             ItemKey::Readdir { dir, .. } => {
-                self.suits(FileKind::Directory, place, log);
+                self.require_kind(FileKind::Directory, place, log);
                 differences.put(&element(Pair::Entry, dir, entry.hash), false);
                 differences.put(&element(Pair::Link, dir, entry.ino.0), true);
                 self.entries += 1;
@@ -263,7 +261,7 @@ impl InodeCheck {
         }
     }
 
-    /// All items of the inode have been gone through.
+    /// Runs the final checks after the inode's last item.
     pub(super) fn end(&mut self, log: &mut Log) -> Option<Summary> {
         if self.ino == Ino(0) {
             return None;

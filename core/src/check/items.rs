@@ -1,19 +1,17 @@
-//! What the items of a volume must have in common: a pass over the newest of each key.
+//! Cross-checks of all items, in one pass over the newest version of each key.
 //!
 //! ```text
-//!   Gather --------> Climb --------> Peel --------> Locate -------> done
-//!   all items, by    directories     differences    their items
-//!   inode            one by one      one by one     are looked up
+//!   Gather --------> Climb --------> Peel --------> Locate -------> Done
+//!   all items, by    directories,    decode the     find their
+//!   inode            for cycles      differences    items
 //!                                       |                            ^
-//!                                       +------ there are none ------+
+//!                                       +------ no differences ------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * Runs have been checked, and all their items could be read.
-//! * Items are gone through in the order of their keys: first the indices, then inode by inode.
-//!
-//! What this module deliberately doesn't know: what the items of one inode must have in common.
+//! * The runs have already been checked, and all their items were readable.
+//! * Items are visited in key order: first the indexes, then inode by inode.
 
 use super::clients::Clients;
 use super::differences::{Difference, Differences, Element, Pair};
@@ -36,16 +34,16 @@ use crate::node::More;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Gather,
-    /// Up from the directory of this place.
+    /// Following parents from the directory with this index.
     Climb(usize),
     Peel,
-    /// The item of the difference of this number is looked for.
+    /// Searching for the item of the difference with this index.
     Locate(usize),
     Done,
 }
 
-/// What items are held against, and what comes of that.
-pub(super) struct Ground<'a, 'm> {
+/// The state that items are checked against, and the destination of the results.
+pub(super) struct Context<'a, 'm> {
     pub(super) volume_blocks: u64,
     pub(super) runs: &'a Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
@@ -62,7 +60,7 @@ pub(super) struct Items<'m> {
     has_root: bool,
     differences: Differences<'m>,
     directories: Directories<'m>,
-    /// The last item that was looked up.
+    /// The last item visited in [`Phase::Locate`].
     met: Option<(KeyBytes, BlockNo)>,
 }
 
@@ -81,7 +79,7 @@ impl<'m> Items<'m> {
         })
     }
 
-    /// Starts over: with the root's next inode, these runs, and a cache of so many frames.
+    /// Restarts with the root's `next_ino`, these runs, and a cache of `frames` frames.
     pub(super) fn begin(&mut self, next_ino: u64, runs: &Runs<'_>, frames: u32) {
         (self.phase, self.frames, self.has_root) = (Phase::Gather, frames, false);
         self.merge.begin(runs, frames);
@@ -90,23 +88,23 @@ impl<'m> Items<'m> {
         self.directories.clear();
     }
 
-    /// Goes on: by an item, a directory, or a look at all differences.
+    /// Processes one item, one directory, or one peeling pass.
     pub(super) fn step(
         &mut self,
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<More, Stop> {
         match self.phase {
-            Phase::Gather => match self.merge.next(ground.runs, cache, pins)? {
-                Step::Item(at) => self.gather(&at, ground, cache),
-                Step::Passed => {}
-                Step::End => self.end_gather(ground),
+            Phase::Gather => match self.merge.next(context.runs, cache, pins)? {
+                Step::Item(at) => self.gather(&at, context, cache),
+                Step::Skipped => {}
+                Step::End => self.end_gather(context),
             },
-            Phase::Climb(at) => self.climb(at, ground),
-            Phase::Peel => self.peel(ground),
+            Phase::Climb(at) => self.climb(at, context),
+            Phase::Peel => self.peel(context),
             Phase::Locate(at) => match self.differences.get(at) {
-                Some(found) => self.locate(at, &found, ground, cache, pins)?,
+                Some(found) => self.locate(at, &found, context, cache, pins)?,
                 None => self.phase = Phase::Done,
             },
             Phase::Done => {}
@@ -114,13 +112,13 @@ impl<'m> Items<'m> {
         Ok(if self.phase == Phase::Done { More::No } else { More::Yes })
     }
 
-    fn gather(&mut self, at: &At, ground: &mut Ground<'_, '_>, cache: &Cache<'_>) {
+    fn gather(&mut self, at: &At, context: &mut Context<'_, '_>, cache: &Cache<'_>) {
         let Value::Bytes(value) = ItemBlock::opened(cache.block(at.frame)).get(at.item).1 else {
             return;
         };
-        ground.counts.items_newest += 1;
+        context.counts.items_newest += 1;
         let key = Key::from(at.key);
-        // What is no item's key was told with its block.
+        // An invalid key was already reported by the run check.
         let Ok(item) = ItemKey::parse(&key) else { return };
         let index = match item {
             ItemKey::MetaSeq { seq, ino } => Some((Pair::Meta, [seq.0, ino.0, 0])),
@@ -140,84 +138,84 @@ impl<'m> Items<'m> {
         }
         let (ino, place) = (Ino(key.first), (at.blkno, key));
         if self.inode.ino() != ino {
-            self.end_inode(ground);
-            self.inode.enter(ino, place, ground.log);
-            if ground.clients.is_ino_lent(ino) {
-                ground.log.put_item(Id::Number, place, Wrong::MISMATCH);
+            self.end_inode(context);
+            self.inode.enter(ino, place, context.log);
+            if context.clients.is_ino_lent(ino) {
+                context.log.put_item(Id::Number, place, Wrong::MISMATCH);
             }
         }
-        let (log, differences) = (&mut *ground.log, &mut self.differences);
+        let (log, differences) = (&mut *context.log, &mut self.differences);
         let extent = self.inode.take(&item, value, place, log, differences);
-        // One that lies outside was told with its block.
-        if let Some(extent) = extent.filter(|extent| extent.is_inside(ground.volume_blocks)) {
-            ground.records.claim(extent, Holder::Files, Some(place), ground.counts);
+        // An extent outside the volume was already reported by the run check.
+        if let Some(extent) = extent.filter(|extent| extent.is_inside(context.volume_blocks)) {
+            context.records.claim(extent, Holder::Files, Some(place), context.counts);
         }
     }
 
-    fn end_inode(&mut self, ground: &mut Ground<'_, '_>) {
+    fn end_inode(&mut self, context: &mut Context<'_, '_>) {
         let ino = self.inode.ino();
-        let Some(summary) = self.inode.end(ground.log) else { return };
+        let Some(summary) = self.inode.end(context.log) else { return };
         self.has_root |= ino == ROOT;
-        ground.counts.inodes += 1;
+        context.counts.inodes += 1;
         if summary.is_directory {
-            ground.counts.directories += 1;
+            context.counts.directories += 1;
             let parent = summary.parent.unwrap_or(Ino(0));
             self.directories.push(ino, parent, self.inode.place().0);
         }
     }
 
-    fn end_gather(&mut self, ground: &mut Ground<'_, '_>) {
-        self.end_inode(ground);
+    fn end_gather(&mut self, context: &mut Context<'_, '_>) {
+        self.end_inode(context);
         if !self.has_root {
             let place = (BlockNo(0), Key::inode(ROOT));
-            ground.log.put_item(Id::RootDirectory, place, Wrong::MISMATCH);
+            context.log.put_item(Id::RootDirectory, place, Wrong::MISMATCH);
         }
         let is_full = self.directories.is_full();
         if is_full {
-            ground.log.limit = Some(Limit::Directories);
+            context.log.limit = Some(Limit::Directories);
         }
         self.phase = if is_full { Phase::Peel } else { Phase::Climb(0) };
     }
 
-    fn climb(&mut self, at: usize, ground: &mut Ground<'_, '_>) {
+    fn climb(&mut self, at: usize, context: &mut Context<'_, '_>) {
         if at == self.directories.len() {
             self.phase = Phase::Peel;
             return;
         }
         if let Some((ino, blkno)) = self.directories.climb(at) {
-            ground.log.put_item(Id::DirLoop, (blkno, Key::inode(ino)), Wrong::MISMATCH);
+            context.log.put_item(Id::DirLoop, (blkno, Key::inode(ino)), Wrong::MISMATCH);
         }
         self.phase = Phase::Climb(at + 1);
     }
 
-    fn peel(&mut self, ground: &mut Ground<'_, '_>) {
-        if self.differences.look() {
+    fn peel(&mut self, context: &mut Context<'_, '_>) {
+        if self.differences.peel() {
             return;
         }
-        if self.differences.is_left() {
-            ground.log.put(Id::Unnamed, Extent::new(BlockNo(0), 0), Wrong::MISMATCH);
+        if self.differences.has_undecoded() {
+            context.log.put(Id::Unnamed, Extent::new(BlockNo(0), 0), Wrong::MISMATCH);
         }
         self.differences.sort();
-        self.merge.begin(ground.runs, self.frames);
+        self.merge.begin(context.runs, self.frames);
         (self.phase, self.met) = (Phase::Locate(0), None);
     }
 
-    /// Tells a difference when its item has been met.
+    /// Advances the merge, and reports a difference once its item is reached.
     fn locate(
         &mut self,
         at: usize,
         found: &Difference,
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<(), Stop> {
         let met = match self.met {
-            // Two differences may be told at one item.
+            // Two differences may refer to the same item.
             Some((key, blkno)) if key >= found.key => Some((key, blkno)),
             Some(_) | None => {
-                let met = match self.merge.next(ground.runs, cache, pins)? {
+                let met = match self.merge.next(context.runs, cache, pins)? {
                     Step::Item(item) => Some((item.key, item.blkno)),
-                    Step::Passed => return Ok(()),
+                    Step::Skipped => return Ok(()),
                     Step::End => None,
                 };
                 self.met = met.or(self.met);
@@ -229,7 +227,7 @@ impl<'m> Items<'m> {
         };
         let blkno = met.filter(|(key, _)| *key == found.key).map_or(BlockNo(0), |(_, at)| at);
         self.phase = Phase::Locate(at + 1);
-        if !found.is_told {
+        if !found.is_reported {
             let id = match found.element.pair {
                 Pair::Entry => Id::DirentTwin,
                 Pair::Link => Id::Backref,
@@ -237,7 +235,7 @@ impl<'m> Items<'m> {
                 Pair::Data => Id::DataIndex,
                 Pair::Orphan => Id::Orphan,
             };
-            ground.log.put_item(id, (blkno, found.key.into()), Wrong::MISMATCH);
+            context.log.put_item(id, (blkno, found.key.into()), Wrong::MISMATCH);
         }
         Ok(())
     }

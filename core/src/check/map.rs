@@ -1,13 +1,10 @@
-//! What is known of every block of the volume: whether somebody has it, whether it was visited as a
-//! node, and where free extents begin and end.
+//! The block map: bitmaps of owned blocks, visited nodes, and boundaries of free extents.
 //!
 //! # Invariants
 //!
-//! * Three bits for each block of the volume, and nothing else that grows with it.
-//! * An edge is toggled where a free extent begins and behind its last block, by both free trees.
-//!   So edges are left exactly where a block is free in one tree and not in the other.
-//!
-//! What this module deliberately doesn't know: whose a block is.
+//! * The map takes three bits per volume block, and nothing else in it grows with the volume.
+//! * Both free trees toggle `edges` at each extent's first block and at the block after its last.
+//!   The remaining bits therefore delimit exactly the blocks that are free in only one tree.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::BlockNo;
@@ -21,12 +18,12 @@ pub(super) struct Map<'m> {
     blocks: u64,
 }
 
-/// The bit of a block in its word.
+/// The word index and mask of a block's bit.
 fn bit(blkno: u64) -> (usize, u64) {
     ((blkno / 64) as usize, 1 << (blkno % 64))
 }
 
-/// The first block from `at` on, before `end`, whose bit is `set`; else `end`.
+/// The first block in `at..end` whose bit equals `set`, or `end` if there is none.
 fn find(words: &[u64], mut at: u64, end: u64, set: bool) -> u64 {
     while at < end {
         let word = if set { words[(at / 64) as usize] } else { !words[(at / 64) as usize] };
@@ -50,15 +47,15 @@ impl<'m> Map<'m> {
         })
     }
 
-    /// Nobody has anything any more.
+    /// Clears all bitmaps.
     pub(super) fn clear(&mut self) {
         self.owned.fill(0);
         self.nodes.fill(0);
         self.edges.fill(0);
     }
 
-    /// Somebody has this extent, which lies in the volume. Stops behind the first blocks that
-    /// somebody had before, and tells those and what is left to be claimed.
+    /// Marks an extent inside the volume as owned, stopping after the first range that already had
+    /// an owner. Returns that range, if any, and the remainder still to be claimed.
     pub(super) fn claim(&mut self, extent: Extent) -> (Option<Extent>, Extent) {
         let (start, end) = (extent.start().0, extent.end().0);
         let double = find(self.owned, start, end, true);
@@ -69,7 +66,7 @@ impl<'m> Map<'m> {
         ((!double.is_empty()).then_some(double), rest)
     }
 
-    /// Somebody has this extent, which lies in the volume.
+    /// Marks an extent inside the volume as owned.
     fn mark(&mut self, extent: Extent) {
         let (mut at, end) = (extent.start().0, extent.end().0);
         while at < end {
@@ -80,7 +77,7 @@ impl<'m> Map<'m> {
         }
     }
 
-    /// Whether this block of the volume is visited for the first time as a node.
+    /// Marks a block as a visited node. Returns whether this is the first visit.
     pub(super) fn visit(&mut self, blkno: BlockNo) -> bool {
         let (word, mask) = bit(blkno.0);
         let first = self.nodes[word] & mask == 0;
@@ -88,7 +85,7 @@ impl<'m> Map<'m> {
         first
     }
 
-    /// A free tree has this extent, which lies in the volume and before the spare super block.
+    /// Toggles the edges of a free extent, which must end at or before the spare super block.
     pub(super) fn toggle(&mut self, extent: Extent) {
         for edge in [extent.start(), extent.end()] {
             let (word, mask) = bit(edge.0);
@@ -100,7 +97,7 @@ impl<'m> Map<'m> {
         (from.0.max(FIRST_BLKNO.0), spare_blkno(self.blocks).0)
     }
 
-    /// The next blocks from `from` on that nobody has.
+    /// The next range at or after `from` that has no owner.
     pub(super) fn leak(&self, from: BlockNo) -> Option<Extent> {
         let (at, end) = self.range(from);
         let start = find(self.owned, at, end, false);
@@ -108,7 +105,7 @@ impl<'m> Map<'m> {
         (start < end).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
     }
 
-    /// The next blocks from `from` on that are free in one tree only.
+    /// The next range at or after `from` that is free in only one tree.
     pub(super) fn uneven(&self, from: BlockNo) -> Option<Extent> {
         let (at, end) = self.range(from);
         let start = find(self.edges, at, end, true);
@@ -141,7 +138,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn claims_are_those_of_an_array(
+        fn claims_match_array_model(
             claims in prop::collection::vec((256u64..999, 1u64..300), 1..12),
         ) {
             let (mut map, mut owned) = (map(), [0u32; BLOCKS as usize]);
@@ -174,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_free_in_one_tree_only_stands_out() {
+    fn blocks_free_in_only_one_tree_are_found() {
         let mut map = map();
         for free in [extent(256, 10), extent(300, 699)] {
             map.toggle(free);
@@ -189,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_new_once() {
+    fn second_visit_of_node_is_detected() {
         let mut map = map();
         assert!(map.visit(BlockNo(300)) && !map.visit(BlockNo(300)) && map.visit(BlockNo(301)));
     }

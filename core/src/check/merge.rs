@@ -1,16 +1,13 @@
-//! All items of the volume in the order of their keys, of each key the newest version.
+//! An iterator over the newest version of every item of the volume, in key order.
 //!
-//! Each run of level 0 has a cursor, and each level below has one, which goes through its runs one
-//! after the other. The cursor with the least key, and of several with one key the one in the
-//! newest run, is at the top of a heap.
+//! Each level-0 run has a cursor, and each deeper level has one that moves through its runs in
+//! order. The cursors form a min-heap ordered by key, and for equal keys by newest run.
 //!
 //! # Invariants
 //!
-//! * A key is given once: by the newest version there is, which may be a tombstone.
-//! * What stops for a block has changed nothing; the blocks of a cursor are read ahead.
-//! * The runs have been checked: their items ascend, and begin where the manifest says.
-//!
-//! What this module deliberately doesn't know: what items mean.
+//! * Each key is returned once, with its newest version, which may be a tombstone.
+//! * A call that stops to wait for a block changes nothing. Each cursor reads ahead.
+//! * The runs have been checked: their keys ascend and start where the manifest says.
 
 use super::runs::{Run, Runs, capacity};
 use crate::arena::{Arena, ArenaFull};
@@ -21,25 +18,25 @@ use crate::format::block::Magic;
 use crate::format::key::KeyBytes;
 use crate::format::run::Items;
 
-/// Blocks that a cursor is ahead with reading at the most.
+/// Maximum readahead per cursor, in blocks.
 const AHEAD_MAX: u32 = 64;
 
 #[derive(Clone, Copy)]
 struct Cursor {
-    /// Of the item it stands at.
+    /// The key of the current item.
     key: KeyBytes,
     age: (u8, u64),
-    /// The run it is in, and the one it ends before.
+    /// The index of the current run, and the index after the cursor's last run.
     run: u32,
     end: u32,
     block: u16,
     item: u16,
 }
 
-const NOWHERE: Cursor =
+const BLANK: Cursor =
     Cursor { key: KeyBytes::ZERO, age: (0, 0), run: 0, end: 0, block: 0, item: 0 };
 
-/// An item: the frame that holds it, its number in it, and the block.
+/// The location of an item: its cache frame, its index in the block, and the block's address.
 pub(super) struct At {
     pub(super) frame: FrameId,
     pub(super) item: u16,
@@ -47,19 +44,19 @@ pub(super) struct At {
     pub(super) key: KeyBytes,
 }
 
-/// What a merge has come to.
+/// The result of one merge step.
 pub(super) enum Next {
     /// An item.
     Item(At),
-    /// One that has been given, or an older version of it.
-    Passed,
-    /// There is nothing more.
+    /// An item that was already returned, or an older version of it, was skipped.
+    Skipped,
+    /// There are no more items.
     End,
 }
 
 pub(super) struct Merge<'m> {
     cursors: &'m mut [Cursor],
-    /// The heap is the first so many of them.
+    /// The heap is `cursors[..len]`.
     len: usize,
     last: Option<KeyBytes>,
     ahead: u32,
@@ -67,7 +64,7 @@ pub(super) struct Merge<'m> {
 
 impl<'m> Merge<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, blocks: u64) -> Result<Merge<'m>, ArenaFull> {
-        let cursors = arena.slice(capacity(blocks), |_| NOWHERE)?;
+        let cursors = arena.slice(capacity(blocks), |_| BLANK)?;
         Ok(Merge { cursors, len: 0, last: None, ahead: 1 })
     }
 
@@ -82,18 +79,17 @@ impl<'m> Merge<'m> {
                 end += 1;
             }
             let (key, age) = (run.first(), run.age());
-            self.cursors[self.len] =
-                Cursor { key, age, run: at as u32, end: end as u32, ..NOWHERE };
+            self.cursors[self.len] = Cursor { key, age, run: at as u32, end: end as u32, ..BLANK };
             self.len += 1;
             at = end;
         }
         for at in (0..self.len).rev() {
-            self.sink(at);
+            self.sift_down(at);
         }
         self.ahead = (frames / 2 / (self.len as u32).max(1)).clamp(1, AHEAD_MAX);
     }
 
-    /// Goes on by an item, or past one: of three blocks at the most.
+    /// Returns or skips one item, pinning at most three blocks.
     pub(super) fn next(
         &mut self,
         runs: &Runs<'_>,
@@ -105,14 +101,14 @@ impl<'m> Merge<'m> {
         }
         if Some(self.cursors[0].key) == self.last {
             self.advance(runs, cache, pins)?;
-            return Ok(Next::Passed);
+            return Ok(Next::Skipped);
         }
         let Cursor { key, run, block, item, .. } = self.cursors[0];
         let run = runs.get(run as usize).expect("a cursor is in a run");
         let frame = self.obtain(run, block, item == 0, cache, pins)?;
         let blkno = run.block(block.into()).blkno;
         let items = Items::opened(cache.block(frame));
-        // It was there when the run was checked: the device has changed its mind.
+        // The item was there when the run was checked, so the block has changed since.
         if item >= items.count() || *items.get(item).0 != key {
             return Err(Error::Corrupt { blkno, what: Corruption::Mismatch }.into());
         }
@@ -120,7 +116,7 @@ impl<'m> Merge<'m> {
         Ok(Next::Item(At { frame, item, blkno, key }))
     }
 
-    /// Lets the first cursor go on to its next item.
+    /// Advances the top cursor to its next item.
     fn advance(
         &mut self,
         runs: &Runs<'_>,
@@ -141,15 +137,15 @@ impl<'m> Merge<'m> {
         } else if cursor.run + 1 < cursor.end {
             let run = runs.get(cursor.run as usize + 1).expect("before the end");
             let (key, age) = (run.first(), run.age());
-            cursor = Cursor { key, age, run: cursor.run + 1, end: cursor.end, ..NOWHERE };
+            cursor = Cursor { key, age, run: cursor.run + 1, end: cursor.end, ..BLANK };
         } else {
             self.len -= 1;
             self.cursors[0] = self.cursors[self.len];
-            self.sink(0);
+            self.sift_down(0);
             return Ok(());
         }
         self.cursors[0] = cursor;
-        self.sink(0);
+        self.sift_down(0);
         Ok(())
     }
 
@@ -170,8 +166,8 @@ impl<'m> Merge<'m> {
         cache.get_run(&run.block(block.into()), Magic::RunItems, pins)
     }
 
-    /// Moves a cursor down the heap to where it belongs.
-    fn sink(&mut self, mut at: usize) {
+    /// Restores the heap order by sifting the cursor at `at` down.
+    fn sift_down(&mut self, mut at: usize) {
         let order = |cursor: &Cursor| (cursor.key, cursor.age);
         loop {
             let child = 2 * at + 1;

@@ -1,11 +1,9 @@
-//! The records of the trees: each parsed, held against the root's counters and against the records
-//! before it, and asked for the blocks it stands for.
+//! Checks of btree records. Each is parsed, compared with the root's counters and with earlier
+//! records, and yields the blocks that it owns.
 //!
 //! # Invariants
 //!
-//! * An extent that is to be claimed lies in the part of the volume that is allocated from.
-//!
-//! What this module deliberately doesn't know: who else has claimed it.
+//! * Every extent in `claims` lies within the allocatable area of the volume.
 
 use super::TreeName;
 use super::clients::Clients;
@@ -24,22 +22,22 @@ use crate::format::wire::message::AT_ONCE_MAX;
 use crate::format::{BlockNo, ClientId};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-/// What the extents of a free tree add up to.
+/// The totals of a free tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Sum {
     pub(super) extents: u64,
     pub(super) blocks: u64,
 }
 
-/// Blocks that somebody has.
+/// An extent to be marked as owned in the block map.
 #[derive(Clone, Copy)]
 pub(super) struct Claim {
     pub(super) extent: Extent,
-    /// The item that says so, if one does.
+    /// The item that owns the extent, if any.
     pub(super) item: Option<Place>,
 }
 
-/// The numbers that the root says come next, and its own.
+/// Exclusive upper bounds on each kind of number, taken from the root.
 #[derive(Clone, Copy, Default)]
 struct Counters {
     client: u64,
@@ -50,8 +48,8 @@ struct Counters {
     round: u64,
 }
 
-/// What records are put into and held against.
-pub(super) struct Ground<'a, 'm> {
+/// The state that records are added to and checked against.
+pub(super) struct Context<'a, 'm> {
     pub(super) map: &'a mut Map<'m>,
     pub(super) runs: &'a mut Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
@@ -62,20 +60,20 @@ pub(super) struct Ground<'a, 'm> {
 pub(super) struct Records {
     volume_blocks: u64,
     counters: Counters,
-    /// Extents of the record taken last that are to be claimed.
+    /// Extents of the last record that are still to be claimed.
     pub(super) claims: heapless::Vec<Claim, LIST_MAX>,
-    /// By block, by length.
+    /// Totals of the free trees by block and by length.
     pub(super) free_sums: [Sum; 2],
     pub(super) level_runs: [u64; LEVELS],
-    /// Behind the last free extent by block.
+    /// The block after the last extent seen in the free tree by block.
     free_end: u64,
-    /// The last list of loans, and the end of its last extent.
+    /// The key of the last loan list, and the end of its last extent.
     last_loan: Option<(LoanKey, u64)>,
-    /// Trees that were not read wholly: one bit each.
+    /// One bit for each tree that could not be read completely.
     partial: u8,
 }
 
-/// A structure that fills these bytes.
+/// Interprets `bytes` as a structure of exactly that size.
 fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
 where
     T: FromBytes + Immutable + KnownLayout + Unaligned,
@@ -87,7 +85,7 @@ fn nothing(bytes: &[u8]) -> Result<(), Corruption> {
     if bytes.is_empty() { Ok(()) } else { Err(Corruption::Bounds) }
 }
 
-/// The run that a record of the manifest stands for.
+/// Parses and validates a manifest record.
 fn run_entry<'v>(
     key: &'v [u8],
     value: &'v [u8],
@@ -118,7 +116,7 @@ impl Records {
         }
     }
 
-    /// Starts over, with what this root says.
+    /// Restarts with the counters of this root.
     pub(super) fn begin(&mut self, root: &Root) {
         let fields = root.fields();
         let counters = Counters {
@@ -144,44 +142,44 @@ impl Records {
         self.partial |= 1 << name as u8;
     }
 
-    /// Parses a record; what is to be claimed for it is in `claims` afterwards.
+    /// Checks a record and adds the extents that it owns to `claims`.
     pub(super) fn take(
         &mut self,
         name: TreeName,
         (leaf, key, value): (BlockNo, &[u8], &[u8]),
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         match name {
-            TreeName::FreeByBlock => self.take_free(key, value, ground),
+            TreeName::FreeByBlock => self.take_free(key, value, context),
             TreeName::FreeByLength => {
                 nothing(value)?;
                 let free = whole::<LengthKey>(key)?.extent(self.volume_blocks)?;
-                self.count_free(1, free, ground.map);
+                self.count_free(1, free, context.map);
                 Ok(())
             }
-            TreeName::Manifest => self.take_run(leaf, key, value, ground),
-            TreeName::Clients => self.take_client(leaf, key, value, ground),
-            TreeName::Loans => self.take_loan(leaf, key, value, ground),
+            TreeName::Manifest => self.take_run(leaf, key, value, context),
+            TreeName::Clients => self.take_client(leaf, key, value, context),
+            TreeName::Loans => self.take_loan(leaf, key, value, context),
             TreeName::OpenSeqs => {
                 let open = whole::<OpenSeq>(value)?;
                 let key = whole::<OpenSeqKey>(key)?;
-                self.check_next(leaf, key.seq.get(), self.counters.seq, ground.log);
-                if !ground.clients.take_open_seq(ClientId(key.client.get())) {
-                    ground.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+                self.check_next(leaf, key.seq.get(), self.counters.seq, context.log);
+                if !context.clients.take_open_seq(ClientId(key.client.get())) {
+                    context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
                 }
-                // Its number was opened after what its client may still have changed before.
+                // The floor of a client's unsynced changes cannot exceed its open transaction.
                 if open.floor.get() > key.seq.get() { Err(Corruption::Order) } else { Ok(()) }
             }
             TreeName::Freed => {
                 let commit = whole::<FreedKey>(key)?.commit.get();
-                self.check_next(leaf, commit, self.counters.commit, ground.log);
-                self.claim_list(list(value)?, Holder::Freed, ground)
+                self.check_next(leaf, commit, self.counters.commit, context.log);
+                self.claim_list(list(value)?, Holder::Freed, context)
             }
-            TreeName::Quarantine => self.take_quarantine(leaf, key, value, ground),
+            TreeName::Quarantine => self.take_quarantine(leaf, key, value, context),
         }
     }
 
-    /// Tells if a number was never given out.
+    /// Reports a number that was never assigned.
     fn check_next(&self, leaf: BlockNo, says: u64, next: u64, log: &mut Log) {
         if says >= next {
             log.put(Id::Next, Extent::new(leaf, 1), Wrong::Count { says, is: next });
@@ -192,7 +190,7 @@ impl Records {
         &mut self,
         key: &[u8],
         value: &[u8],
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         let (key, length) = (whole::<BlockKey>(key)?, whole::<Length>(value)?);
         let free = extent(key.last, length, self.volume_blocks)?;
@@ -201,8 +199,8 @@ impl Records {
             return Err(Corruption::Order);
         }
         self.free_end = free.end().0;
-        self.count_free(0, free, ground.map);
-        self.claim_list(&[free], Holder::Free, ground)
+        self.count_free(0, free, context.map);
+        self.claim_list(&[free], Holder::Free, context)
     }
 
     fn count_free(&mut self, tree: usize, free: Extent, map: &mut Map<'_>) {
@@ -217,14 +215,14 @@ impl Records {
         leaf: BlockNo,
         key: &[u8],
         value: &[u8],
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         let (key, entry) = run_entry(key, value, self.volume_blocks)?;
         self.level_runs[usize::from(key.level)] += 1;
         let run = entry.run().0;
-        self.check_next(leaf, run, self.counters.run, ground.log);
-        ground.runs.push(Run { key: *key, entry: *entry, leaf });
-        self.claim_list(&[entry.extent()], Holder::Runs, ground)
+        self.check_next(leaf, run, self.counters.run, context.log);
+        context.runs.push(Run { key: *key, entry: *entry, leaf });
+        self.claim_list(&[entry.extent()], Holder::Runs, context)
     }
 
     fn take_client(
@@ -232,7 +230,7 @@ impl Records {
         leaf: BlockNo,
         key: &[u8],
         value: &[u8],
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         let key = whole::<ClientKey>(key)?;
         let part = ClientPart::parse(key.part)?;
@@ -241,9 +239,9 @@ impl Records {
             ClientPart::Client => Some(client_record(value)?),
         };
         let number = ClientId(key.client.get());
-        self.check_next(leaf, number.0, self.counters.client, ground.log);
-        if !ground.clients.take_part(number, part, record, leaf) {
-            ground.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+        self.check_next(leaf, number.0, self.counters.client, context.log);
+        if !context.clients.take_part(number, part, record, leaf) {
+            context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
         }
         Ok(())
     }
@@ -253,7 +251,7 @@ impl Records {
         leaf: BlockNo,
         key: &[u8],
         value: &[u8],
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         let (key, extents) = (*whole::<LoanKey>(key)?, list(value)?);
         let pool = Pool::parse(key.pool)?;
@@ -264,27 +262,27 @@ impl Records {
             before.filter(|(before, _)| (before.client, before.pool) == (key.client, key.pool));
         let (part, low) = before.map_or((0, 0), |(key, end)| (u32::from(key.part.get()) + 1, end));
         let ordered = match pool {
-            // Of two lists each is there or not, and they have nothing to do with each other.
+            // The two lists are independent, and either may be absent.
             Pool::Compaction => key.part.get() < u16::from(AT_ONCE_MAX),
             Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal => {
                 u32::from(key.part.get()) == part && extents[0].start().0 >= low
             }
         };
         if !ordered {
-            ground.log.put(Id::Lists, at, Corruption::Order);
+            context.log.put(Id::Lists, at, Corruption::Order);
         }
-        if !ground.clients.has(ClientId(key.client.get())) {
-            ground.log.put(Id::Client, at, Wrong::MISMATCH);
+        if !context.clients.has(ClientId(key.client.get())) {
+            context.log.put(Id::Client, at, Wrong::MISMATCH);
         }
         let next = match pool {
             Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
-                return self.claim_list(extents, Holder::Lent, ground);
+                return self.claim_list(extents, Holder::Lent, context);
             }
             Pool::Inodes => self.counters.ino,
             Pool::RunIds => self.counters.run,
         };
-        self.check_next(leaf, end.saturating_sub(1), next, ground.log);
-        ground.clients.take_numbers(pool, extents, leaf);
+        self.check_next(leaf, end.saturating_sub(1), next, context.log);
+        context.clients.take_numbers(pool, extents, leaf);
         Ok(())
     }
 
@@ -293,39 +291,39 @@ impl Records {
         leaf: BlockNo,
         key: &[u8],
         value: &[u8],
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         let key = whole::<QuarantineKey>(key)?;
         let owner = key.owner.get();
         match OwnerKind::parse(key.kind)? {
             OwnerKind::Round => {
-                self.check_next(leaf, owner, self.counters.round, ground.log);
+                self.check_next(leaf, owner, self.counters.round, context.log);
             }
             OwnerKind::Client => {
-                if !ground.clients.has(ClientId(owner)) {
-                    ground.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+                if !context.clients.has(ClientId(owner)) {
+                    context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
                 }
             }
         }
-        self.claim_list(list(value)?, Holder::Quarantine, ground)
+        self.claim_list(list(value)?, Holder::Quarantine, context)
     }
 
     fn claim_list(
         &mut self,
         extents: &[Extent],
         holder: Holder,
-        ground: &mut Ground<'_, '_>,
+        context: &mut Context<'_, '_>,
     ) -> Result<(), Corruption> {
         if !extents.iter().all(|extent| extent.is_inside(self.volume_blocks)) {
             return Err(Corruption::Bounds);
         }
         for extent in extents {
-            self.claim(*extent, holder, None, ground.counts);
+            self.claim(*extent, holder, None, context.counts);
         }
         Ok(())
     }
 
-    /// Somebody has this extent, which lies in the volume.
+    /// Queues a claim for an extent inside the volume, and counts its blocks for `holder`.
     pub(super) fn claim(
         &mut self,
         extent: Extent,
@@ -336,7 +334,7 @@ impl Records {
         let blocks = &mut counts.blocks[holder as usize];
         *blocks = blocks.saturating_add(extent.len());
         let claim = Claim { extent, item };
-        self.claims.push(claim).map_err(drop).expect("claims are worked off first");
+        self.claims.push(claim).map_err(drop).expect("earlier claims are processed first");
     }
 }
 

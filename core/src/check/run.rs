@@ -1,11 +1,10 @@
-//! One run, checked block by block: its filter, then its index, then its items against both.
+//! Checks one run block by block: the filter, then the index, then the items against both.
 //!
 //! # Invariants
 //!
-//! * A block that fails is told once; what would have been compared with it is not compared.
-//! * What stops for a block has counted nothing twice: the cursor moves on item by item.
-//!
-//! What this module deliberately doesn't know: what other runs hold.
+//! * An invalid block is reported once and marked in `bad`; comparisons with it are skipped.
+//! * A step that stops to wait for a block counts nothing twice, because the cursor advances item
+//!   by item.
 
 use super::finding::{Id, Log, Wrong};
 use super::runs::Run;
@@ -23,13 +22,13 @@ use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, SEGMENT_BLOCKS, Value, filter_block, filter_hash,
 };
 
-/// What blocks of a run have failed: one bit each.
+/// A bitmap of a run's invalid blocks.
 type Bad = [u64; SEGMENT_BLOCKS as usize / 64];
 
 /// A run being checked.
 pub(super) struct RunCheck {
     entry: ManifestEntry,
-    /// Blocks done, in the order filter, index, items.
+    /// Number of blocks checked, in the order filter, index, items.
     done: u32,
     /// The next item of the block.
     item: u16,
@@ -38,27 +37,27 @@ pub(super) struct RunCheck {
     tombstones: u32,
     zones: [ZoneRange; 4],
     bad: Bad,
-    /// All items could be read, and are where the manifest and their order say.
+    /// All items were readable and in key order.
     is_whole: bool,
 }
 
-/// What checking a run goes by.
-pub(super) struct Ground<'a> {
+/// The volume parameters needed to check a run.
+pub(super) struct Context<'a> {
     pub(super) volume: &'a Volume,
     pub(super) volume_blocks: u64,
     pub(super) name_key: &'a [u8; 16],
 }
 
-/// What has come of a step.
+/// The result of a step.
 pub(super) enum Progress {
     /// There is more to be done.
     More,
-    /// The run is done: whether all its items could be read, and how many were.
+    /// The run is done: whether all its items were readable, and how many were read.
     Done { whole: bool, items: u32 },
 }
 
 impl RunCheck {
-    /// Of a run whose entry was checked. Its blocks are read ahead.
+    /// Starts checking a run whose manifest entry is valid, and prefetches its blocks.
     pub(super) fn new(run: &Run, cache: &mut Cache<'_>) -> RunCheck {
         let items = u32::from(run.entry.item_blocks.get());
         let indexes = u32::from(run.entry.index_blocks.get());
@@ -96,10 +95,10 @@ impl RunCheck {
         self.bad[(index / 64) as usize] |= 1 << (index % 64);
     }
 
-    /// Goes on: a block, or an item.
+    /// Checks one block or one item.
     pub(super) fn step(
         &mut self,
-        ground: &Ground<'_>,
+        context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
         log: &mut Log,
@@ -108,7 +107,7 @@ impl RunCheck {
         let indexes = u32::from(self.entry.index_blocks.get());
         let filters = u32::from(self.entry.filter_blocks.get());
         if self.done < filters {
-            let (at, volume) = (self.at(items + indexes + self.done), ground.volume);
+            let (at, volume) = (self.at(items + indexes + self.done), context.volume);
             self.check_block(Id::RunFilter, Magic::RunFilter, &at, cache, pins, log, |block| {
                 Filter::open(block, volume, &at).map(drop)
             })?;
@@ -117,7 +116,7 @@ impl RunCheck {
         }
         if self.done < filters + indexes {
             let number = self.done - filters;
-            let (at, volume) = (self.at(items + number), ground.volume);
+            let (at, volume) = (self.at(items + number), context.volume);
             let keys = (items as usize - number as usize * INDEX_KEYS).min(INDEX_KEYS);
             self.check_block(Id::RunIndex, Magic::RunIndex, &at, cache, pins, log, |block| {
                 match Index::open(block, volume, &at)?.keys().len() == keys {
@@ -130,20 +129,20 @@ impl RunCheck {
         }
         let number = self.done - filters - indexes;
         if number < items {
-            return self.step_items(number, ground, cache, pins, log);
+            return self.step_items(number, context, cache, pins, log);
         }
         let mut whole = !(0..items).any(|index| self.is_bad(index));
         let counted = (self.items, self.tombstones);
-        let told = (self.entry.items.get(), self.entry.tombstones.get());
-        if whole && (counted != told || self.zones != self.entry.zones) {
+        let recorded = (self.entry.items.get(), self.entry.tombstones.get());
+        if whole && (counted != recorded || self.zones != self.entry.zones) {
             log.put(Id::Manifest, self.entry.extent(), Wrong::MISMATCH);
             whole = self.zones == self.entry.zones;
         }
         Ok(Progress::Done { whole: whole && self.is_whole, items: self.items })
     }
 
-    /// Obtains a block and opens it as what it is to be.
-    #[expect(clippy::too_many_arguments, reason = "a block, and all that it is held against")]
+    /// Pins a block and verifies it with `open`, reporting any failure as `id`.
+    #[expect(clippy::too_many_arguments, reason = "a block and everything it is checked against")]
     fn check_block(
         &mut self,
         id: Id,
@@ -171,12 +170,12 @@ impl RunCheck {
     fn step_items(
         &mut self,
         number: u32,
-        ground: &Ground<'_>,
+        context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
         log: &mut Log,
     ) -> Result<Progress, Stop> {
-        let (at, volume) = (self.at(number), ground.volume);
+        let (at, volume) = (self.at(number), context.volume);
         if self.item == 0 {
             self.check_block(Id::RunItems, Magic::RunItems, &at, cache, pins, log, |block| {
                 Items::open(block, volume, &at).map(drop)
@@ -188,9 +187,9 @@ impl RunCheck {
         }
         let frame = cache.get_run(&at, Magic::RunItems, pins)?;
         let key = *Items::opened(cache.block(frame)).get(self.item).0;
-        let filtered = self.is_filtered(&key, ground, cache, pins)?;
+        let filtered = self.is_filtered(&key, context, cache, pins)?;
         let indexed = self.item > 0 || self.is_indexed(number, &key, cache, pins)?;
-        // Nothing stops from here on.
+        // Nothing below waits for a block.
         let extent = Extent::new(at.blkno, 1);
         if !filtered {
             log.put(Id::RunFilter, extent, Wrong::MISMATCH);
@@ -212,7 +211,7 @@ impl RunCheck {
             self.next_block();
         }
         let parsed = parsed.and_then(|file| match file {
-            Some(file) if !file.is_inside(ground.volume_blocks) => Err(Corruption::Bounds),
+            Some(file) if !file.is_inside(context.volume_blocks) => Err(Corruption::Bounds),
             Some(_) | None => Ok(()),
         });
         if let Err(what) = parsed {
@@ -230,18 +229,18 @@ impl RunCheck {
         if *value == Value::Tombstone {
             self.tombstones += 1;
         }
-        // A key of no zone is told where it is parsed.
+        // A key with an invalid zone is reported when it is parsed.
         let zone = usize::from(key.zone).checked_sub(1).and_then(|zone| self.zones.get_mut(zone));
         if let Some(zone) = zone {
             zone.append(key);
         }
     }
 
-    /// Whether the filter admits the key, as far as its filter block can be read.
+    /// Whether the filter admits the key. Also true if its filter block is invalid.
     fn is_filtered(
         &self,
         key: &KeyBytes,
-        ground: &Ground<'_>,
+        context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<bool, Stop> {
@@ -249,7 +248,7 @@ impl RunCheck {
         if blocks == 0 {
             return Ok(true);
         }
-        let hash = filter_hash(ground.name_key, key);
+        let hash = filter_hash(context.name_key, key);
         let before = u32::from(self.entry.item_blocks.get() + self.entry.index_blocks.get());
         let index = before + filter_block(hash, blocks);
         if self.is_bad(index) {
@@ -259,7 +258,8 @@ impl RunCheck {
         Ok(Filter::opened(cache.block(frame)).may_contain(hash))
     }
 
-    /// Whether the index has this first key of an item block, as far as it can be read.
+    /// Whether the index has `key` as the first key of item block `number`. Also true if the index
+    /// block is invalid.
     fn is_indexed(
         &self,
         number: u32,
@@ -277,7 +277,7 @@ impl RunCheck {
     }
 }
 
-/// Checks all of an item that can be told from itself; the blocks of the device it refers to.
+/// Validates an item in isolation and returns the device blocks that it refers to, if any.
 fn parse(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, Corruption> {
     let item = ItemKey::parse(&(*key).into())?;
     let Value::Bytes(bytes) = value else { return Ok(None) };

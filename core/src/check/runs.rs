@@ -1,12 +1,9 @@
-//! The runs of the manifest, in memory: what the tree says is read once, while its nodes are sure
-//! to be there.
+//! An in-memory copy of the manifest, read once before its nodes can be reused.
 //!
 //! # Invariants
 //!
-//! * Runs stand in the order of their keys in the manifest: by level, then least key, then order.
-//! * Memory is bounded by [`capacity`]; runs beyond it are counted and not kept.
-//!
-//! What this module deliberately doesn't know: what is in the runs.
+//! * `runs` is in manifest key order: by level, then smallest key, then order number.
+//! * Memory is bounded by [`capacity`]; further runs are counted but not stored.
 
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
@@ -16,8 +13,8 @@ use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::run::RunBlock;
 use zerocopy::FromZeros;
 
-/// Runs that memory is carved for on a volume of so many blocks: four times as many as commits wait
-/// for, and an eighth of the volume in segments.
+/// Capacity of the run table for a volume of `blocks` blocks: four times the run count at which
+/// commits stall, plus an eighth of the volume in segments.
 pub(super) const fn capacity(blocks: u64) -> u32 {
     let most = 4096 + blocks / 2048;
     let fit = blocks / 3;
@@ -25,12 +22,12 @@ pub(super) const fn capacity(blocks: u64) -> u32 {
     if least > 1 << 24 { 1 << 24 } else { least as u32 }
 }
 
-/// A run, as the manifest has it.
+/// A run as recorded in the manifest.
 #[derive(Clone, Copy)]
 pub(super) struct Run {
     pub(super) key: ManifestKey,
     pub(super) entry: ManifestEntry,
-    /// The leaf of the manifest it stands in.
+    /// The manifest leaf that contains the record.
     pub(super) leaf: BlockNo,
 }
 
@@ -48,31 +45,31 @@ impl Run {
         self.entry.range().map_or(self.key.first, |(_, last)| last)
     }
 
-    /// Runs of which this is the same don't overlap.
+    /// A grouping key: runs with the same value must not overlap.
     fn peers(&self) -> (u8, u64) {
         let is_level_0 = self.key.level == 0;
         (self.key.level, if is_level_0 { self.key.order.get() } else { 0 })
     }
 
-    /// What precedes is newer, of items with one key.
+    /// A sort key for versions of one item: a smaller value is newer.
     pub(super) fn age(&self) -> (u8, u64) {
         (self.key.level, !self.key.order.get())
     }
 }
 
-/// The table.
+/// The table of runs.
 pub(super) struct Runs<'m> {
     runs: Table<'m, Run>,
-    /// Their places here, to be sorted.
+    /// Indexes into `runs`, for sorting.
     order: Table<'m, u32>,
 }
 
-/// What two runs can have wrong with each other.
+/// A conflict between two runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Clash {
-    /// They overlap though nothing says which is newer.
+    /// They overlap although neither is newer.
     Overlap,
-    /// They have one number.
+    /// They have the same run ID.
     Number,
 }
 
@@ -90,13 +87,13 @@ impl<'m> Runs<'m> {
         self.order.clear();
     }
 
-    /// Keeps a run, if there is room.
+    /// Stores a run if the table has room.
     pub(super) fn push(&mut self, run: Run) {
         self.order.push(self.runs.len() as u32);
         self.runs.push(run);
     }
 
-    /// Whether there are more than were kept.
+    /// Whether the table overflowed.
     pub(super) fn is_full(&self) -> bool {
         self.runs.is_full()
     }
@@ -113,26 +110,26 @@ impl<'m> Runs<'m> {
         self.get(*self.order.get(at)? as usize)
     }
 
-    /// Gets ready to be asked for runs that overlap.
+    /// Sorts `order` for detecting [`Clash::Overlap`].
     pub(super) fn sort_by_age(&mut self) {
         let runs = &self.runs;
         let place = |run: &Run| (run.peers(), run.first());
         self.order.sort_unstable_by_key(|at| place(&runs[*at as usize]));
     }
 
-    /// Gets ready to be asked for runs of one number.
+    /// Sorts `order` for detecting [`Clash::Number`].
     pub(super) fn sort_by_number(&mut self) {
         let runs = &self.runs;
         self.order.sort_unstable_by_key(|at| runs[*at as usize].entry.run());
     }
 
-    /// What the run at this place of the order and the one before it have wrong.
+    /// Returns the run at sorted position `at` if it conflicts with its predecessor.
     pub(super) fn clash(&self, at: usize, clash: Clash) -> Option<&Run> {
         let (before, run) = (self.sorted(at.checked_sub(1)?)?, self.sorted(at)?);
-        let is_so = match clash {
+        let conflicts = match clash {
             Clash::Overlap => before.peers() == run.peers() && before.last() >= run.first(),
             Clash::Number => before.entry.run() == run.entry.run(),
         };
-        is_so.then_some(run)
+        conflicts.then_some(run)
     }
 }

@@ -1,12 +1,9 @@
-//! A table in carved memory: what comes is kept in order, as far as there is room.
-//!
-//! What this module deliberately doesn't know: what is kept, and what is not told when there is
-//! more.
+//! A fixed-capacity, append-only table in arena memory that records overflow.
 
 use crate::arena::{Arena, ArenaFull};
 use core::ops::{Deref, DerefMut};
 
-/// The table; as a slice, what is in it.
+/// The table. Dereferences to a slice of its entries.
 pub(super) struct Table<'m, T> {
     slots: &'m mut [T],
     len: usize,
@@ -14,7 +11,7 @@ pub(super) struct Table<'m, T> {
 }
 
 impl<'m, T: Copy> Table<'m, T> {
-    /// Carves an empty table for up to so many; `blank` is only there to fill memory.
+    /// Carves an empty table for up to `count` entries. `blank` only initializes the memory.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
@@ -27,7 +24,7 @@ impl<'m, T: Copy> Table<'m, T> {
         (self.len, self.is_full) = (0, false);
     }
 
-    /// Keeps another one, if there is room.
+    /// Appends an entry, or records an overflow if the table is full.
     pub(super) fn push(&mut self, value: T) {
         match self.slots.get_mut(self.len) {
             Some(slot) => {
@@ -38,7 +35,7 @@ impl<'m, T: Copy> Table<'m, T> {
         }
     }
 
-    /// Whether there were more than were kept.
+    /// Whether the table overflowed.
     pub(super) fn is_full(&self) -> bool {
         self.is_full
     }

@@ -1,4 +1,4 @@
-//! Volumes that are whole, that are damaged in every structure, and that are half made.
+//! Tests on consistent volumes, volumes with each structure corrupted, and half-created volumes.
 
 extern crate std;
 
@@ -22,7 +22,7 @@ use std::vec::Vec;
 use zerocopy::FromBytes;
 
 std::thread_local! {
-    /// The check of the volume that was checked last: its memory lives as long as the thread.
+    /// The last checker used. It is reused because its memory lives as long as the thread.
     static LAST: RefCell<Option<Check<'static>>> = const { RefCell::new(None) };
 }
 
@@ -35,11 +35,11 @@ fn carve(volume: &Super) -> Check<'static> {
     check
 }
 
-/// Checks what is on a disk as this volume.
+/// Checks the contents of `disk` as this volume.
 fn check(disk: &mut Disk, volume: &Super) -> (Vec<Finding>, Counts) {
     let last = LAST.take().filter(|last| super::is_same(&last.volume, volume));
     let mut check = last.unwrap_or_else(|| carve(volume));
-    check.begin_again();
+    check.restart();
     check.cache.reset(volume.volume());
     let mut findings = Vec::new();
     while !check.is_done() {
@@ -59,7 +59,7 @@ fn newest(disk: &Disk) -> Root {
     (0..64).filter_map(|at| open(ROOT_BLKNO.plus(at))).max_by_key(Root::rank).unwrap()
 }
 
-/// The only run of a new volume, and the leaf that names it.
+/// The only run of a new volume, and the manifest leaf that refers to it.
 fn run(disk: &Disk) -> (BlockNo, ManifestKey, ManifestEntry) {
     let leaf = newest(disk).fields().manifest.node.blkno();
     let block = disk.block(leaf);
@@ -72,7 +72,7 @@ fn flip(disk: &mut Disk, blkno: BlockNo, byte: usize) {
     disk.blocks.get_mut(&blkno.0).unwrap().0[byte] ^= 0x10;
 }
 
-/// Changes a block and seals it again, as a bug of ours would have.
+/// Changes a block and reseals it, as a buggy writer would.
 fn forge(disk: &mut Disk, blkno: BlockNo, magic: Magic, change: impl FnOnce(&mut Block)) {
     let volume = found(disk).unwrap().volume();
     let block = disk.blocks.get_mut(&blkno.0).unwrap();
@@ -96,7 +96,7 @@ fn miscount(id: Id, blkno: BlockNo, says: u64, is: u64) -> Finding {
     Finding { id, blkno, blocks: 1, key: None, wrong: Wrong::Count { says, is } }
 }
 
-/// All that is wrong after a change to a new volume.
+/// The findings after applying `change` to a new volume.
 fn after(change: impl FnOnce(&mut Disk)) -> Vec<Finding> {
     let mut disk = made();
     let volume = found(&disk).unwrap();
@@ -130,7 +130,7 @@ fn a_new_volume_is_clean() {
 }
 
 #[test]
-fn flipped_bits_are_found_in_every_block_there_is() {
+fn flipped_bits_are_found_in_every_metadata_block() {
     let whole = made();
     let volume = found(&whole).unwrap();
     let entry = run(&whole).2.extent();
@@ -153,7 +153,7 @@ fn flipped_bits_are_found_in_every_block_there_is() {
             at if at == entry.start().plus(1) => Id::RunIndex,
             at if at == entry.start().plus(2) => Id::RunFilter,
             at if trees.contains(&at) => Id::Node,
-            // Nothing of ours.
+            // Not a metadata block.
             _ => continue,
         };
         for byte in [0, 5, 40, 2000, 4095] {
@@ -162,7 +162,7 @@ fn flipped_bits_are_found_in_every_block_there_is() {
             let (findings, _) = check(&mut disk, &volume);
             let mut expected = std::vec![finding(id, blkno, 1, Corruption::Checksum)];
             if id == Id::Super || id == Id::Spare {
-                // The signature is looked at first.
+                // The signature is checked before the checksum.
                 expected[0].wrong = findings[0].wrong;
             }
             if blkno == root {
@@ -176,7 +176,7 @@ fn flipped_bits_are_found_in_every_block_there_is() {
 }
 
 #[test]
-fn blocks_in_two_places_or_in_none_are_found() {
+fn doubly_owned_and_leaked_blocks_are_found() {
     let whole = newest(&made());
     let free = whole.fields().free_blocks.get();
     let cut = after(|disk| forge_root(disk, |root| root.reserve[0].blocks -= 3));
@@ -199,12 +199,12 @@ fn blocks_in_two_places_or_in_none_are_found() {
 }
 
 #[test]
-fn levels_and_trees_that_are_not_what_the_root_says_are_found() {
+fn mismatches_between_root_and_trees_are_found() {
     let whole = newest(&made());
     let at = super::root_blkno(&whole);
     let levels = after(|disk| forge_root(disk, |root| root.level_runs[2] = 1.into()));
     assert_eq!(levels, [miscount(Id::Levels, at, 1, 0)]);
-    // The tree by length leads to the node of the tree by block: a node of another kind, in two.
+    // Both free trees refer to the same node, which is then owned twice.
     let by_block = whole.fields().free_by_block.node.blkno();
     let twice = after(|disk| forge_root(disk, |root| root.free_by_length = root.free_by_block));
     assert_eq!(twice, [finding(Id::Double, by_block, 1, Corruption::Mismatch)]);
@@ -220,10 +220,10 @@ fn free_trees_that_differ_are_found() {
     let whole = newest(&made());
     let fields = whole.fields();
     let leaf = fields.free_by_length.node.blkno();
-    // The one free extent ends at the volume's end; the tree by length has it shorter.
+    // The only free extent ends at the end of the volume; shorten it in the tree by length.
     let differs = after(|disk| {
         forge(disk, leaf, Magic::Btree, |block| {
-            // The item stands at the end of the block: 4 bytes, then length and last block.
+            // The item is at the end of the block: a 4-byte header, the length, the last block.
             let length = &mut block.0[4096 - 16..4096 - 8];
             let blocks = u64::from_be_bytes(<[u8; 8]>::try_from(&*length).unwrap());
             length.copy_from_slice(&(blocks - 5).to_be_bytes());
@@ -234,32 +234,32 @@ fn free_trees_that_differ_are_found() {
 }
 
 #[test]
-fn a_run_that_contradicts_itself_is_found() {
+fn inconsistent_run_is_found() {
     let whole = made();
     let (_, _, entry) = run(&whole);
     let at = |index| entry.extent().start().plus(index);
     let denied = after(|disk| {
         forge(disk, at(2), Magic::RunFilter, |block| block.0[40..].fill(0));
     });
-    // Both items are denied.
+    // The filter excludes both items.
     assert_eq!(denied, [finding(Id::RunFilter, at(0), 1, Corruption::Mismatch); 2]);
     let index = after(|disk| {
         forge(disk, at(1), Magic::RunIndex, |block| block.0[40 + 26] ^= 1);
     });
     assert_eq!(index, [finding(Id::RunIndex, at(0), 1, Corruption::Mismatch)]);
     let mode = after(|disk| {
-        // Behind the header and the first item, which has no value, stands the inode.
+        // The inode follows the header and the first item, which has no value.
         let mode = 40 + 29 + 29 + 84;
         forge(disk, at(0), Magic::RunItems, |block| block.0[mode..mode + 4].fill(0));
     });
     let key = Some(Key::inode(Ino(1)));
     let inode = Finding { key, ..finding(Id::Item, at(0), 1, Corruption::Value) };
-    // So it isn't known whether there is a root directory.
+    // The root directory is therefore reported as missing.
     assert_eq!((mode[0], mode[1].id), (inode, Id::RootDirectory));
 }
 
 #[test]
-fn an_entry_that_its_run_contradicts_is_found() {
+fn wrong_manifest_entry_is_found() {
     let whole = made();
     let (leaf, _, entry) = run(&whole);
     let patch = |offset: usize, byte: u8| {
@@ -289,7 +289,7 @@ fn an_interrupted_mkfs_leaves_no_volume_or_a_clean_one() {
         let (mut now, mut flushed) = (start.clone(), start);
         let steps = core::mem::take(&mut disk.steps);
         for step in &steps {
-            // All that was written is there; or, of what was not flushed, only the last write.
+            // Try all writes so far, and also only the last of the unflushed writes.
             let mut only = flushed.clone();
             match step {
                 Step::Write(blkno, block) => {
@@ -307,13 +307,13 @@ fn an_interrupted_mkfs_leaves_no_volume_or_a_clean_one() {
                 }
             }
         }
-        // The old one is found only until the first flush, the new one from the last write on.
+        // The old volume exists only until the first flush, the new one from the last write on.
         assert!(olds <= 2 && news >= 4, "{olds} {news}");
     }
 }
 
 #[test]
-fn no_damage_makes_it_panic_or_loop() {
+fn corruption_causes_no_panic_or_endless_loop() {
     let whole = made();
     let volume = found(&whole).unwrap();
     let mut seed = 1u64;
@@ -343,12 +343,12 @@ fn no_damage_makes_it_panic_or_loop() {
         }
         wrong += usize::from(!check(&mut disk, &volume).0.is_empty());
     }
-    // Most bytes of a nearly empty volume mean nothing.
+    // Most bytes of a nearly empty volume are unused.
     assert!(wrong > 100, "only {wrong} were noticed");
 }
 
 #[test]
-fn the_numbers_of_the_trees_are_those_of_the_store() {
+fn tree_kinds_match_the_store() {
     use crate::store::trees::{CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE};
     let kinds = [
         (TreeName::FreeByBlock, crate::alloc::BY_BLOCK),
@@ -379,22 +379,23 @@ fn a_spare_of_another_generation_is_found() {
     assert!(Extent::new(spare, 1).end().0 == volume.blocks());
 }
 
-/// Checks a volume of which a block is damaged as soon as its root was read, while a newer root of
-/// this term is written. `pin` is what is said of a pin, if there is one.
+/// Checks a volume on which, right after the root is read, a block is corrupted and a newer root of
+/// `term` is written. `pin` is whether the pin held, if there is one. Returns the number of
+/// attempts, the number of pin queries, and the findings.
 fn check_changing(term: Term, pin: Option<bool>) -> (u32, u32, Vec<Finding>) {
     let mut disk = made();
     let volume = found(&disk).unwrap();
     let mut check = carve(&volume);
-    let (mut attempt, mut told, mut doubts) = (0, false, 0);
+    let (mut attempt, mut has_root, mut pin_queries) = (0, false, 0);
     let mut findings = Vec::new();
     while !check.is_done() {
         while check.step(Instant(0)) == More::Yes {}
         if attempt != check.attempt() {
-            (attempt, told) = (check.attempt(), false);
+            (attempt, has_root) = (check.attempt(), false);
             findings.clear();
         }
-        if let Some(root) = check.root().copied().filter(|_| !told) {
-            told = true;
+        if let Some(root) = check.root().copied().filter(|_| !has_root) {
+            has_root = true;
             if pin.is_some() {
                 check.pin();
             }
@@ -403,35 +404,35 @@ fn check_changing(term: Term, pin: Option<bool>) -> (u32, u32, Vec<Finding>) {
                 let mut block = Block::ZERO;
                 let next = root.commit().next();
                 let at = Root::seal(&fields, &volume.volume(), next, &mut block);
-                let damaged = run(&disk).2.extent().start();
-                flip(&mut disk, damaged, 100);
+                let corrupted = run(&disk).2.extent().start();
+                flip(&mut disk, corrupted, 100);
                 disk.blocks.insert(at.0, block);
             }
         }
         findings.extend(core::iter::from_fn(|| check.poll_finding()));
         if check.doubts_pin() {
-            doubts += 1;
+            pin_queries += 1;
             check.pin_held(pin.unwrap());
         }
         while let Some(Action::Block(BlockRequest { tag, mut op })) = check.poll_action() {
-            let BlockOp::Read(blkno, block) = &mut op else { panic!("a check writes") };
+            let BlockOp::Read(blkno, block) = &mut op else { panic!("a check must only read") };
             block.0 = disk.block(*blkno).0;
             check.handle(Instant(0), Event::Completed(Completion { tag, op, result: Ok(()) }));
         }
     }
-    (attempt, doubts, findings)
+    (attempt, pin_queries, findings)
 }
 
 #[test]
-fn damage_under_a_pin_that_held_is_damage() {
+fn corruption_under_held_pin_is_reported_without_retry() {
     let (old, new) = (Term::NONE, Term::new(3, 1));
-    // The damage stays, and is found when there is no newer root any more.
-    let told = |(attempts, doubts, findings): (u32, u32, Vec<Finding>)| {
+    // The corruption persists, and is reported once no newer root appears.
+    let outcome = |(attempts, pin_queries, findings): (u32, u32, Vec<Finding>)| {
         assert!(findings.iter().any(|finding| finding.id == Id::RunItems), "{findings:?}");
-        (attempts, doubts)
+        (attempts, pin_queries)
     };
-    assert_eq!(told(check_changing(old, None)), (2, 0), "no pin");
-    assert_eq!(told(check_changing(old, Some(true))), (1, 1), "it held");
-    assert_eq!(told(check_changing(old, Some(false))), (2, 1), "it was lost");
-    assert_eq!(told(check_changing(new, Some(true))), (2, 0), "its term is over");
+    assert_eq!(outcome(check_changing(old, None)), (2, 0), "no pin");
+    assert_eq!(outcome(check_changing(old, Some(true))), (1, 1), "the pin held");
+    assert_eq!(outcome(check_changing(old, Some(false))), (2, 1), "the pin was lost");
+    assert_eq!(outcome(check_changing(new, Some(true))), (2, 0), "the pin's term has ended");
 }

@@ -1,12 +1,10 @@
-//! A walk over all items of a tree that goes on behind what is damaged.
+//! A traversal of all items of a btree that continues past corrupt nodes.
 //!
 //! # Invariants
 //!
-//! * It ends, whatever the blocks hold: each descent goes one level down from a height that is
-//!   bounded, and the caller refuses a node it has seen before.
-//! * A node that fails a check is told once, and nothing below it is looked at.
-//!
-//! What this module deliberately doesn't know: what the items mean.
+//! * The walk terminates on any input: each descent goes one level down from a bounded height, and
+//!   the caller refuses any node that it has already seen.
+//! * A node that fails verification is reported once, and its subtree is skipped.
 
 use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -16,12 +14,12 @@ use crate::format::btree::{BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, Node, TreeRoot};
 
 type KeyBuf = heapless::Vec<u8, KEY_BYTES_MAX>;
 
-/// A node on the way from the root.
+/// A node on the path from the root.
 struct Step {
     at: BlockRef,
-    /// What the walk has done with it.
+    /// The walk's progress on this node.
     state: State,
-    /// The item to be looked at next.
+    /// The index of the next item.
     slot: usize,
     low: KeyBuf,
     high: Option<KeyBuf>,
@@ -29,29 +27,29 @@ struct Step {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Met,
+    Reached,
     Admitted,
     Checked,
 }
 
-/// Where a walk stands.
+/// The position of a walk.
 pub(super) struct Walk {
     kind: u8,
     height: u8,
     path: heapless::Vec<Step, HEIGHT_MAX>,
 }
 
-/// What a walk has come to.
+/// The result of one step of a walk.
 pub(super) enum Advance<'c> {
-    /// A reference to a node. Ask [`Walk::refuse`] not to follow it.
+    /// A reference to a node. Call [`Walk::refuse`] to skip it.
     Node(BlockNo),
-    /// An item, and the block it stands in.
+    /// An item's block, key and value.
     Item(BlockNo, &'c [u8], &'c [u8]),
-    /// Something that took no time to pass.
+    /// The walk moved between nodes without producing anything.
     Passed,
-    /// A node that is not what led to it promised.
-    Damaged(Error),
-    /// There is nothing more.
+    /// A node that is unreadable or does not match its reference.
+    Corrupt(Error),
+    /// The walk is complete.
     End,
 }
 
@@ -60,12 +58,12 @@ fn key_buf(key: &[u8]) -> KeyBuf {
 }
 
 impl Walk {
-    /// Over nothing.
+    /// An empty walk.
     pub(super) fn none() -> Walk {
         Walk { kind: 0, height: 0, path: heapless::Vec::new() }
     }
 
-    /// Over the tree of this kind below a root that was verified.
+    /// A walk of the tree of this kind, whose `root` has been validated.
     pub(super) fn new(kind: u8, root: &TreeRoot) -> Walk {
         let mut walk = Walk { kind, height: root.height, path: heapless::Vec::new() };
         if root.height > 0 {
@@ -75,16 +73,16 @@ impl Walk {
     }
 
     fn push(&mut self, at: BlockRef, low: KeyBuf, high: Option<KeyBuf>) {
-        let step = Step { at, state: State::Met, slot: 0, low, high };
+        let step = Step { at, state: State::Reached, slot: 0, low, high };
         self.path.push(step).map_err(drop).expect("as deep as the tree is high");
     }
 
-    /// The node just met is not to be followed.
+    /// Skips the node just returned as [`Advance::Node`].
     pub(super) fn refuse(&mut self) {
         self.path.pop();
     }
 
-    /// Goes to the next thing. Stops only for a block.
+    /// Takes one step. Stops only to wait for a block.
     pub(super) fn advance<'c>(
         &mut self,
         cache: &'c mut Cache<'_>,
@@ -93,7 +91,7 @@ impl Walk {
         let level = usize::from(self.height) - self.path.len();
         let Some(step) = self.path.last_mut() else { return Ok(Advance::End) };
         let blkno = step.at.blkno();
-        if step.state == State::Met {
+        if step.state == State::Reached {
             step.state = State::Admitted;
             return Ok(Advance::Node(blkno));
         }
@@ -102,14 +100,14 @@ impl Walk {
             Err(Stop::Wait(wait)) => return Err(wait.into()),
             Err(Stop::Fail(error)) => {
                 self.path.pop();
-                return Ok(Advance::Damaged(error));
+                return Ok(Advance::Corrupt(error));
             }
         };
         let node = Node::new(cache.block(frame));
         if step.state == State::Admitted {
             if let Err(what) = check(&node, self.kind, level, step) {
                 self.path.pop();
-                return Ok(Advance::Damaged(Error::Corrupt { blkno, what }));
+                return Ok(Advance::Corrupt(Error::Corrupt { blkno, what }));
             }
             step.state = State::Checked;
         }
@@ -133,7 +131,7 @@ impl Walk {
     }
 }
 
-/// Checks a node against what led to it.
+/// Checks a node against the kind, level and key range that its parent implies.
 fn check(node: &Node<'_>, kind: u8, level: usize, step: &Step) -> Result<(), Corruption> {
     if node.kind() != kind {
         return Err(Corruption::Kind);
@@ -141,7 +139,7 @@ fn check(node: &Node<'_>, kind: u8, level: usize, step: &Step) -> Result<(), Cor
     if usize::from(node.level()) != level {
         return Err(Corruption::Level);
     }
-    // The first key of an inner node is empty: it stands for the low end of the range.
+    // The first key of an inner node is empty and represents the lower bound.
     let first = usize::from(level > 0);
     if first < node.count() {
         let too_low = match level > 0 {

@@ -1,10 +1,8 @@
-//! The extended attributes of one inode: whether their parts make up whole ones.
+//! Checks that the parts of an inode's extended attributes form complete attributes.
 //!
 //! # Invariants
 //!
-//! * What is wrong with an attribute's parts is told once, at its first part.
-//!
-//! What this module deliberately doesn't know: what attributes mean.
+//! * A problem with an attribute's parts is reported once, at its first part.
 
 use super::finding::{Id, Log, Place, Wrong};
 use super::names::NameCheck;
@@ -12,13 +10,13 @@ use crate::error::Corruption;
 use crate::format::item::{VALUE_BYTES_MAX, XattrHead};
 use crate::format::key::{ItemKey, NameSecret};
 
-/// An attribute whose parts are being gone through.
+/// The attribute whose parts are being checked.
 #[derive(Clone, Copy)]
 struct Open {
     hash: u64,
     number: u64,
     place: Place,
-    /// The part that comes next, and bytes that are still to come.
+    /// The next expected part, and the number of bytes still expected.
     part: u8,
     left: usize,
     is_bad: bool,
@@ -34,7 +32,7 @@ impl XattrCheck {
         XattrCheck { names: NameCheck::new(secret, Id::XattrHash, Id::XattrName), open: None }
     }
 
-    /// Takes a part; `next` is the number that the inode's next attribute gets, if it is known.
+    /// Checks a part. `next` is the inode's `next_xattr_id`, if known.
     pub(super) fn take(
         &mut self,
         item: &ItemKey,
@@ -65,7 +63,7 @@ impl XattrCheck {
         open.part = part.saturating_add(1);
     }
 
-    /// The first part says how many bytes there are in all of them.
+    /// Parses the first part, which gives the total size of all parts.
     fn take_head(&mut self, value: &[u8], log: &mut Log) {
         let Some(open) = &mut self.open else { return };
         let Ok(head) = XattrHead::parse(value) else {
@@ -76,7 +74,7 @@ impl XattrCheck {
         self.names.take(open.hash, head.name.bytes(), open.place, log);
     }
 
-    /// There are no more parts of the last one.
+    /// Finishes the current attribute.
     pub(super) fn end(&mut self, log: &mut Log) {
         if let Some(open) = self.open.take()
             && (open.is_bad || open.left > 0)
