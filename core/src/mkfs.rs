@@ -1,25 +1,24 @@
-//! Makes a volume: the fixed blocks, and a first commit that holds free space and the root
+//! Volume creation: writes the fixed blocks and a first commit with the free space and the root
 //! directory.
 //!
 //! ```text
-//!  Unmake ----> Clear -------> Record -------> Commit ------> Spare -----> Publish ----> done
-//!  the super    the rest of    the root        the store's    the spare    the super
-//!  block: zero  the fixed      directory       first commit   super block  block
-//!  flush        blocks         joins commit 1                 flush        flush
+//!  Wipe ------> Clear -------> Record -------> Commit ------> Spare -----> Publish ----> Done
+//!  zero the     initialize     add the root    the store's    the spare    the super
+//!  super block  the other      directory to    first commit   super block  block
+//!  flush        fixed blocks   commit 1                       flush        flush
 //! ```
 //!
 //! # Invariants
 //!
-//! * Until the last write nobody finds a volume: what stood in the place of the super block is
-//!   gone, durably, before anything else is overwritten, and the new one is written when all it
-//!   leads to is durable. So a volume that was there is whole or gone, and the new one is whole or
-//!   not there.
-//! * Trees and root are made by the same [`Store`] that serves the volume later; only the run of
-//!   the root directory and the fixed blocks are written from here.
-//! * Any failed transfer ends it. Nothing is tried again, and nothing is written after it.
+//! * No valid volume is visible between the first flush and the last write. The old super block is
+//!   durably zeroed before anything else is overwritten, and the new one is written only when
+//!   everything it refers to is durable. An old volume is therefore intact or gone, and the new one
+//!   is complete or absent.
+//! * The trees and the root are written by the same [`Store`] that later serves the volume. This
+//!   module writes only the root directory's run and the fixed blocks.
+//! * Any I/O error ends the operation. Nothing is retried, and no further write is issued.
 //!
-//! What this module deliberately doesn't know: what stood on the device before, and who is to be
-//! asked whether that may go.
+//! The caller is responsible for checking that the device's contents may be destroyed.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Limits, Pins, RequestId};
@@ -40,11 +39,11 @@ use crate::store::{Store, StoreEvent};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 use zerocopy::IntoBytes;
 
-/// What the store of a volume being made needs.
+/// The cache limits of the store during mkfs.
 const LIMITS: Limits = Limits {
-    // The dirty ones, and a plan's.
+    // The dirty frames plus one plan's pins.
     frames: 352,
-    // A plan, what it adds, and what settling may change.
+    // One plan, the blocks it creates, and those that finalizing the commit may change.
     dirty: 256,
     pins: 96,
     creates: 40,
@@ -54,13 +53,13 @@ const LIMITS: Limits = Limits {
     fresh: 64,
     freed: 256,
 };
-/// Writes of fixed blocks in flight.
+/// Maximum number of fixed-block writes in flight.
 const BUFFERS: usize = 16;
 /// Blocks of the root directory's run: one of items, one of index, one of filter.
 const RUN_BLOCKS: u64 = 3;
-/// The level of that run: one that was never a client's.
+/// The level of that run. It is not 0, because no client wrote the run.
 const RUN_LEVEL: u8 = 1;
-/// Transaction that made the root directory.
+/// The transaction that creates the root directory.
 const SEQ: Seq = Seq(1);
 const RUN: RunId = RunId(1);
 const ROOT_INO: Ino = Ino(1);
@@ -70,18 +69,18 @@ const RECORD_JOB: RequestId = RequestId { index: 1, generation: 0 };
 const TAG_WRITE: Tag = Tag(Store::TAGS);
 const TAG_FLUSH: Tag = Tag(Store::TAGS + 1);
 
-/// What a volume is to be.
+/// The parameters of a new volume.
 #[derive(Debug, Clone)]
 pub struct Recipe {
-    /// Its number, name, size, voters, and secrets.
+    /// The volume's ID, label, size, voters and secrets.
     pub identity: Identity,
-    /// The present, for the root directory.
+    /// The current time, for the root directory's timestamps.
     pub now: Time,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Unmake,
+    Wipe,
     Clear,
     Record,
     Commit,
@@ -91,7 +90,7 @@ enum Phase {
     Failed,
 }
 
-/// A volume being made.
+/// The state machine that creates a volume.
 pub struct Mkfs<'m> {
     volume: Super,
     now: Time,
@@ -99,28 +98,28 @@ pub struct Mkfs<'m> {
     store: Store<'m>,
     pins: Pins<'m>,
     space: Option<BuildSpace<'m>>,
-    /// What the manifest is to say of the root directory's run, once that is built.
+    /// The manifest entry of the root directory's run, once it is built.
     entry: Option<ManifestEntry>,
     buffers: heapless::Vec<&'m mut Block, BUFFERS>,
     /// Blocks of the run that are to be written.
     sealed: heapless::Vec<Sealed<'m>, { RUN_BLOCKS as usize }>,
-    /// Which write of the phase comes next.
+    /// The index of the phase's next write.
     next: u64,
     in_flight: u32,
     flush: Flush,
     outcome: Option<Result<(), Error>>,
 }
 
-/// The flush that ends a phase.
+/// The state of the flush that ends a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flush {
-    Ahead,
+    Pending,
     InFlight,
     Done,
 }
 
 impl<'m> Mkfs<'m> {
-    /// Carves what making this volume takes, or what about the identity is unusable.
+    /// Carves the state machine. The inner result is an error if the identity is invalid.
     pub fn carve(
         arena: &mut Arena<'m>,
         recipe: &Recipe,
@@ -137,7 +136,7 @@ impl<'m> Mkfs<'m> {
         Ok(Ok(Mkfs {
             volume,
             now: recipe.now,
-            phase: Phase::Unmake,
+            phase: Phase::Wipe,
             store,
             pins,
             space: Some(space),
@@ -146,18 +145,18 @@ impl<'m> Mkfs<'m> {
             sealed: heapless::Vec::new(),
             next: 0,
             in_flight: 0,
-            flush: Flush::Ahead,
+            flush: Flush::Pending,
             outcome: None,
         }))
     }
 
-    /// How it ended: once, when it has.
+    /// Returns the result once, after the operation has ended.
     pub fn poll_outcome(&mut self) -> Option<Result<(), Error>> {
         self.outcome.take()
     }
 
     fn enter(&mut self, phase: Phase) {
-        (self.phase, self.next, self.flush) = (phase, 0, Flush::Ahead);
+        (self.phase, self.next, self.flush) = (phase, 0, Flush::Pending);
     }
 
     fn fail(&mut self, error: Error) {
@@ -167,11 +166,11 @@ impl<'m> Mkfs<'m> {
         }
     }
 
-    /// Where write number `index` of this phase goes.
+    /// The address of write number `index` of the current phase.
     fn target(&self, index: u64) -> Option<BlockNo> {
         let spare = spare_blkno(self.volume.blocks());
         match self.phase {
-            Phase::Unmake | Phase::Publish => (index == 0).then_some(SUPER_BLKNO),
+            Phase::Wipe | Phase::Publish => (index == 0).then_some(SUPER_BLKNO),
             Phase::Clear if index == SUPER_BLKNO.0 => Some(spare),
             Phase::Clear => (index < FIRST_BLKNO.0).then_some(BlockNo(index)),
             Phase::Spare => (index == 0).then_some(spare),
@@ -188,7 +187,7 @@ impl<'m> Mkfs<'m> {
                 emit_blank(block, &self.volume.volume(), QUORUM_BLKNO, slot);
             }
             (Phase::Clear, None) if blkno == MARKER_BLKNO => marker::emit(block),
-            (Phase::Unmake | Phase::Clear, _) => {}
+            (Phase::Wipe | Phase::Clear, _) => {}
             (Phase::Record | Phase::Commit | Phase::Done | Phase::Failed, _) => {
                 unreachable!("a phase without targets")
             }
@@ -204,7 +203,7 @@ impl<'m> Mkfs<'m> {
             self.in_flight += 1;
             return Some(BlockRequest { tag: TAG_WRITE, op: BlockOp::Write(blkno, buffer) });
         }
-        let ended = self.in_flight == 0 && self.flush == Flush::Ahead;
+        let ended = self.in_flight == 0 && self.flush == Flush::Pending;
         if !ended || self.phase == Phase::Clear {
             return None;
         }
@@ -212,7 +211,8 @@ impl<'m> Mkfs<'m> {
         Some(BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush })
     }
 
-    /// The root directory joins the first commit: space for its run is taken, and the run recorded.
+    /// Adds the root directory to the first commit: allocates its run and records it in the
+    /// manifest.
     fn record(&mut self) -> Result<(), Stop> {
         let Store { trees, cache, .. } = &mut self.store;
         let Some(whole) = trees.free.find(RUN_BLOCKS, cache, &mut self.pins)? else {
@@ -223,14 +223,14 @@ impl<'m> Mkfs<'m> {
         }
         let part = Extent::new(whole.start(), RUN_BLOCKS);
         let items = Self::items(self.now);
-        // Found again after a wait, the extent is the same.
+        // A retry after a wait finds the same extent, so the run is built only once.
         let entry = *self.entry.get_or_insert_with(|| {
             let space = self.space.take().expect("built once");
             let mut fresh = || self.buffers.pop().expect("nothing is being written");
             let blocks = core::array::from_fn(|_| fresh());
             let Built { entry, sealed, unused } = build(&self.volume, part, &items, space, blocks);
             self.sealed = sealed.into_iter().collect();
-            self.buffers.push(unused).map_err(drop).expect("it was taken from there");
+            self.buffers.push(unused).map_err(drop).expect("a buffer was just popped");
             entry
         });
         let mut edits = self.store.edits();
@@ -317,7 +317,7 @@ impl<'m> Mkfs<'m> {
     }
 
     fn step_commit(&mut self) -> More {
-        // The commit flushes what has been written by then: the run and the fixed blocks.
+        // The commit's flush must cover the run and the fixed blocks, so wait for those writes.
         let written = self.sealed.is_empty() && self.in_flight == 0;
         if self.next == 0 && written {
             self.next = 1;
@@ -330,29 +330,28 @@ impl<'m> Mkfs<'m> {
         let written = self.target(self.next).is_none() && self.in_flight == 0;
         let flushed = self.flush == Flush::Done;
         let next = match self.phase {
-            Phase::Unmake if flushed => Phase::Clear,
+            Phase::Wipe if flushed => Phase::Clear,
             Phase::Clear if written => Phase::Record,
             Phase::Spare if flushed => Phase::Publish,
             Phase::Publish if flushed => Phase::Done,
-            Phase::Unmake | Phase::Clear | Phase::Spare | Phase::Publish => return More::No,
+            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => return More::No,
             Phase::Record | Phase::Commit | Phase::Done | Phase::Failed => return More::No,
         };
         self.enter(next);
         match next {
             Phase::Record => self.store.format(),
             Phase::Done => self.outcome = Some(Ok(())),
-            Phase::Unmake | Phase::Clear | Phase::Commit => {}
+            Phase::Wipe | Phase::Clear | Phase::Commit => {}
             Phase::Spare | Phase::Publish | Phase::Failed => {}
         }
         More::Yes
     }
 }
 
-/// A key of a new volume, and its value if it has one.
+/// An item of a new volume: its key, and its value if it has one.
 type RootItem = (KeyBytes, Option<InodeRecord>);
 
-/// What building the root directory's run gives: what the manifest is to say, the blocks to be
-/// written, and the block of memory that was not used.
+/// The root directory's run: its manifest entry, the blocks to write, and the unused buffer.
 struct Built<'m> {
     entry: ManifestEntry,
     sealed: [Sealed<'m>; RUN_BLOCKS as usize],
@@ -375,7 +374,7 @@ fn build<'m>(
         let value = record.as_ref().map_or(&[][..], IntoBytes::as_bytes);
         assert!(run.push(key, &Value::Bytes(value)).is_ok(), "two items fit a block");
     }
-    // One block of each kind: the memory comes back but for what the index took.
+    // One block of each kind. Only the index block consumes the buffer passed to `finish`.
     let (Some(items), Some(index)) = run.finish(index) else { unreachable!("an item block") };
     let (Some(index), None) = run.finish(index) else { unreachable!("an index block") };
     let (Some(filter), Some(unused)) = run.finish(unused) else { unreachable!("a filter block") };
@@ -386,7 +385,7 @@ fn build<'m>(
 impl<'m> OnDevice<'m> for Mkfs<'m> {
     fn step(&mut self) -> More {
         match self.phase {
-            Phase::Unmake | Phase::Clear | Phase::Spare | Phase::Publish => self.step_fixed(),
+            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => self.step_fixed(),
             Phase::Record => self.step_record(),
             Phase::Commit => self.step_commit(),
             Phase::Done | Phase::Failed => More::No,
@@ -395,7 +394,7 @@ impl<'m> OnDevice<'m> for Mkfs<'m> {
 
     fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
         match self.phase {
-            Phase::Unmake | Phase::Clear | Phase::Spare | Phase::Publish => self.next_write(),
+            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => self.next_write(),
             Phase::Record | Phase::Commit => match self.sealed.pop() {
                 Some(Sealed { blkno, block }) => {
                     self.in_flight += 1;

@@ -1,26 +1,26 @@
-//! Changing what a volume is configured to be, while nobody uses it.
+//! Offline reconfiguration of a volume.
 //!
 //! ```text
-//!   Ballots ------------> Spare ------------> Publish -----------> done
-//!   voters that are       the spare super     the super
-//!   gone: stopped         block               block
+//!   Ballots ------------> Spare ------------> Publish -----------> Done
+//!   mark fenced voters    the spare super     the super
+//!   as Stopped            block               block
 //!   flush                 flush               flush
 //! ```
 //!
 //! # Invariants
 //!
-//! * The super block is written last, in one sector: its others are zero in every version. So
-//!   wherever this is cut off, the configuration is wholly the old one or the new one.
-//! * The spare is never older than the super block: who repairs one by the other never brings back
-//!   a configuration that nodes have left behind.
-//! * The block of a voter that is proven gone says that it has stopped before anything changes.
-//!   That is true whatever follows, and no claim of a voter that is left out stays behind.
-//! * A new configuration has a key of its own. So nodes that go by different ones never join: not a
-//!   server that was about to start, nor a mount that has been waiting for one.
-//! * Any failed transfer ends it. Nothing is tried again, and nothing is written after it.
+//! * The super block is written last, and only its first sector differs between versions. An
+//!   interruption at any point therefore leaves entirely the old or the new configuration.
+//! * The spare is never older than the super block, so repairing the super block from the spare
+//!   never restores a configuration that nodes have already left.
+//! * The block of each fenced voter is set to [`State::Stopped`] before the configuration changes.
+//!   That is accurate whether or not the change completes, and it leaves no claim behind from a
+//!   voter that is removed.
+//! * Each configuration has a new `cluster_key`, so nodes with different configurations can never
+//!   connect. This covers a server that was about to start and a client that was waiting for one.
+//! * Any I/O error ends the operation. Nothing is retried, and no further write is issued.
 //!
-//! What this module deliberately doesn't know: what the device holds beside that, and how it is
-//! made sure that nobody uses it.
+//! The caller must ensure that the volume is not in use.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Corruption, Error};
@@ -33,24 +33,25 @@ use crate::quorum::Vouched;
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 
-/// Why a slot forbids a change.
+/// The reason why a quorum slot prevents a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Its last user was not stopped in good order, and is not proven gone.
+    /// The slot's last voter did not shut down cleanly and is not known to be fenced.
     Unproven {
         /// The slot.
         slot: Slot,
-        /// The user.
+        /// The voter's incarnation.
         incarnation: Incarnation,
-        /// What it was doing.
+        /// The voter's last published state.
         state: State,
     },
-    /// Its block is damaged, so that its last user can't be told.
+    /// The slot's block is corrupt, so its last voter is unknown.
     Damaged(Slot, Corruption),
 }
 
-/// What a slot's block is to say before anything is changed, if it is to be written: `says` is what
-/// it was found to say, `here` the host all of whose voters of this slot are known to have ended.
+/// Returns the record that must be written to a slot before the change, if any. `says` is the
+/// slot's parsed block, `here` a host on which no voter of this slot is running any more, and
+/// `vouched` the operator's manual fences.
 pub fn stopped_ballot(
     slot: Slot,
     says: Result<Option<Ballot>, Corruption>,
@@ -77,27 +78,28 @@ pub fn stopped_ballot(
     Ok(Some(Ballot { seq, state: stopped, term: last.held, endpoint: None, ..last }))
 }
 
-/// What the block of a voter that has stopped is to say, if what was confirmed is to be forgotten:
-/// a leader then goes on from the newest root there is, in which clients may be recorded again.
+/// Returns a stopped voter's record with its confirmed commit cleared. The next leader then
+/// continues from the newest remaining root, which may still have client records, so `vacant` is
+/// cleared too.
 #[must_use]
 pub fn forget_commits(stopped: Ballot) -> Ballot {
     let seq = seq_after(stopped.seq);
     Ballot { seq, confirmed: (Term::NONE, CommitNo(0)), vacant: false, ..stopped }
 }
 
-/// A configuration being changed.
+/// The state machine that changes a volume's configuration.
 pub struct Tune<'m> {
     new: Super,
-    /// What blocks of voters are to say.
+    /// The records to write to quorum blocks.
     ballots: Vec<Ballot, SLOTS>,
-    /// Which request comes next.
+    /// The index of the next request.
     next: usize,
     buffer: Option<&'m mut Block>,
     in_flight: bool,
     outcome: Option<Result<(), Error>>,
 }
 
-/// A request, in order.
+/// The I/O requests of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Ballot(usize),
@@ -108,8 +110,8 @@ enum Step {
 }
 
 impl<'m> Tune<'m> {
-    /// Carves the change of a volume whose voters' blocks are to say this first, or what about the
-    /// change is unusable. The key is random.
+    /// Carves the state machine. `ballots` are written first, and `key` is the new, random cluster
+    /// key. The inner result is an error if the new configuration is invalid.
     pub fn carve(
         arena: &mut Arena<'m>,
         volume: &Super,
@@ -124,12 +126,12 @@ impl<'m> Tune<'m> {
         Ok(new.map(|new| Tune { new, ballots, next, buffer, in_flight, outcome }))
     }
 
-    /// How it ended: once, when it has.
+    /// Returns the result once, after the operation has ended.
     pub fn poll_outcome(&mut self) -> Option<Result<(), Error>> {
         self.outcome.take()
     }
 
-    /// The volume as it will be.
+    /// The new super block.
     #[must_use]
     pub fn volume(&self) -> &Super {
         &self.new

@@ -1,4 +1,4 @@
-//! Making volumes on a device in memory.
+//! Tests of volume creation on an in-memory device.
 
 extern crate std;
 
@@ -19,13 +19,13 @@ use std::vec::Vec;
 
 pub(crate) const BLOCKS: u64 = 1 << 14;
 
-/// A device in memory: a block that was never written reads as zeroes.
+/// An in-memory device. Blocks that were never written read as zeros.
 #[derive(Clone, Default)]
 pub(crate) struct Disk {
     pub(crate) blocks: BTreeMap<u64, Block>,
-    /// Writes and flushes, in the order in which they were carried out.
+    /// Writes and flushes, in execution order.
     pub(crate) steps: Vec<Step>,
-    /// The write of this number fails.
+    /// The index of the write or flush that fails.
     pub(crate) fails_at: Option<usize>,
 }
 
@@ -55,13 +55,13 @@ impl Disk {
         Ok(())
     }
 
-    /// Lets a node work until it has nothing more to do; requests in flight complete in any order.
+    /// Runs a node until it is idle, completing its requests in random order.
     pub(crate) fn drive(&mut self, node: &mut impl Node<'static>, seed: &mut u64) {
         let mut queue: Vec<BlockRequest<'static>> = Vec::new();
         loop {
             while node.step(Instant(0)) == More::Yes {}
             while let Some(action) = node.poll_action() {
-                let Action::Block(request) = action else { panic!("not for a device") };
+                let Action::Block(request) = action else { panic!("expected a block request") };
                 queue.push(request);
             }
             if queue.is_empty() {
@@ -90,21 +90,21 @@ fn carve(recipe: &Recipe) -> Result<Mkfs<'static>, Corruption> {
     made
 }
 
-/// Makes a volume on this disk.
+/// Creates a volume on this disk.
 pub(crate) fn make(disk: &mut Disk, recipe: &Recipe, seed: u64) -> Result<(), Error> {
     let mut mkfs = carve(recipe).unwrap();
     disk.drive(&mut mkfs, &mut seed.clone());
-    mkfs.poll_outcome().expect("it ended")
+    mkfs.poll_outcome().expect("mkfs has ended")
 }
 
-/// The disk of a new volume.
+/// A disk with a new volume.
 pub(crate) fn made() -> Disk {
     let mut disk = Disk::default();
     make(&mut disk, &recipe(), 1).unwrap();
     disk
 }
 
-/// The volume that a reader finds.
+/// The volume on this disk, if its super block verifies.
 pub(crate) fn found(disk: &Disk) -> Option<Super> {
     Unverified::new(&disk.block(SUPER_BLKNO)).verify(SUPER_BLKNO, BLOCKS).ok()
 }
@@ -114,7 +114,7 @@ fn a_volume_is_made_with_a_spare_super_block() {
     let disk = made();
     let volume = found(&disk).unwrap();
     assert_eq!(volume.label(), "test");
-    // A partition of type 0xee, which no system makes a device of, in a table with its signature.
+    // The protective MBR: a partition of type 0xee, and the MBR signature.
     let marker = disk.block(MARKER_BLKNO).0;
     assert_eq!((marker[446 + 4], &marker[510..512]), (0xee, &[0x55, 0xaa][..]));
     let spare = disk.block(spare_blkno(BLOCKS));
@@ -124,7 +124,7 @@ fn a_volume_is_made_with_a_spare_super_block() {
 }
 
 #[test]
-fn two_volumes_of_one_recipe_are_the_same_however_requests_complete() {
+fn result_is_independent_of_completion_order() {
     let mut other = Disk::default();
     make(&mut other, &recipe(), 99).unwrap();
     let bytes = |disk: &Disk| -> Vec<(u64, [u8; 4096])> {
@@ -134,19 +134,19 @@ fn two_volumes_of_one_recipe_are_the_same_however_requests_complete() {
 }
 
 #[test]
-fn any_failed_write_or_flush_ends_it_without_a_volume() {
+fn io_error_aborts_mkfs() {
     let steps = made().steps.len();
     for fails_at in 0..steps {
         let mut disk = Disk { fails_at: Some(fails_at), ..Disk::default() };
         let ended = make(&mut disk, &recipe(), 7);
         assert!(matches!(ended, Err(Error::Io { error: IoError::Device, .. })), "{fails_at}");
-        // The last of all is the flush behind the super block.
+        // Only the very last step, the flush after the super block, leaves a volume if it fails.
         assert_eq!(found(&disk).is_some(), fails_at == steps - 1, "{fails_at}");
     }
 }
 
 #[test]
-fn an_identity_that_is_none_is_refused() {
+fn invalid_identity_is_rejected() {
     let refused = |change: fn(&mut Identity)| {
         let mut recipe = recipe();
         change(&mut recipe.identity);

@@ -1,4 +1,4 @@
-//! Every way to cut a change off, and who stands against one.
+//! Tests of interrupted reconfiguration and of the slot states that prevent a change.
 
 extern crate std;
 
@@ -47,7 +47,7 @@ fn ballot(slot: Slot, state: State, host: HostId) -> Ballot {
     }
 }
 
-/// A device with a volume whose slot 2 has a voter that was killed while it led.
+/// A device with a volume whose voter in slot 2 was killed while it was the leader.
 fn device() -> (Super, BTreeMap<u64, Block>) {
     let volume = Super::new(&identity()).unwrap();
     let mut disk = BTreeMap::new();
@@ -89,7 +89,7 @@ fn tune(volume: &Super, disk: &BTreeMap<u64, Block>) -> Tune<'static> {
     carve(|arena| Tune::carve(arena, volume, &changes(), KEY, ballots)).unwrap()
 }
 
-/// What the change writes, and where it flushes.
+/// Records the change's writes (`Some`) and flushes (`None`).
 fn record(volume: &Super, disk: &BTreeMap<u64, Block>) -> Vec<Option<(u64, Block)>> {
     let (mut tune, mut all) = (tune(volume, disk), Vec::new());
     while let Some(Action::Block(request)) = tune.poll_action() {
@@ -110,8 +110,8 @@ fn verified(disk: &BTreeMap<u64, Block>, blkno: crate::format::BlockNo) -> Super
     Unverified::new(&disk[&blkno.0]).verify(blkno, BLOCKS).unwrap()
 }
 
-/// Whatever of the change is there: it is one of the two, and can be done again.
-fn assert_whole(volume: &Super, new: &Super, disk: &BTreeMap<u64, Block>) -> bool {
+/// Asserts that the disk has either the old or the new configuration; returns true for the new.
+fn assert_consistent(volume: &Super, new: &Super, disk: &BTreeMap<u64, Block>) -> bool {
     let found = verified(disk, SUPER_BLKNO);
     let spare = verified(disk, spare_blkno(BLOCKS));
     let same = |a: &Super, b: &Super| {
@@ -129,13 +129,13 @@ fn assert_whole(volume: &Super, new: &Super, disk: &BTreeMap<u64, Block>) -> boo
 }
 
 #[test]
-fn wherever_it_is_cut_off_the_configuration_is_the_old_one_or_the_new_one() {
+fn interrupted_change_leaves_old_or_new_configuration() {
     let (volume, before) = device();
     let all = record(&volume, &before);
     let new = volume.changed(&changes(), KEY).unwrap();
     let (mut old_seen, mut new_seen) = (0, 0);
     for cut in 0..=all.len() {
-        // What was flushed is there; of what came after it any sector, or none.
+        // Flushed writes are durable; of later writes, any subset of sectors may be.
         let flushed = all[..cut].iter().rposition(Option::is_none).unwrap_or(0);
         let mut disk = before.clone();
         for (blkno, block) in all[..flushed].iter().flatten() {
@@ -152,7 +152,7 @@ fn wherever_it_is_cut_off_the_configuration_is_the_old_one_or_the_new_one() {
                     there.0[at.clone()].copy_from_slice(&block.0[at]);
                 }
             }
-            match assert_whole(&volume, &new, &disk) {
+            match assert_consistent(&volume, &new, &disk) {
                 true => new_seen += 1,
                 false => old_seen += 1,
             }
@@ -167,7 +167,7 @@ fn wherever_it_is_cut_off_the_configuration_is_the_old_one_or_the_new_one() {
 }
 
 #[test]
-fn a_failed_transfer_ends_it() {
+fn io_error_aborts_change() {
     let (volume, disk) = device();
     let requests = record(&volume, &disk).len();
     for failing in 0..requests {
@@ -184,7 +184,7 @@ fn a_failed_transfer_ends_it() {
 }
 
 #[test]
-fn who_is_not_stopped_must_be_proven_gone() {
+fn voter_without_clean_shutdown_must_be_fenced() {
     let slot = Slot::new(3).unwrap();
     let gone = [Vouched::Gone(Incarnation([4; 16]))];
     let other = [Vouched::Gone(Incarnation([9; 16]))];
@@ -215,9 +215,9 @@ fn who_is_not_stopped_must_be_proven_gone() {
     assert_eq!(stopped_ballot(slot, damaged, HERE, &[Vouched::Anyone]), Ok(None));
 }
 
-/// A block that says the greatest number there is can be followed by one that is understood.
+/// A record that follows one with the maximum sequence number is still valid.
 #[test]
-fn a_slot_is_settled_and_forgets_whatever_number_its_last_write_had() {
+fn rewritten_slot_wraps_its_sequence_number() {
     let slot = Slot::new(3).unwrap();
     let last = Ballot { seq: SEQ_MAX, ..ballot(slot, State::Elected, HERE) };
     let new = stopped_ballot(slot, Ok(Some(last)), HERE, &[]).unwrap().unwrap();
@@ -229,10 +229,14 @@ fn a_slot_is_settled_and_forgets_whatever_number_its_last_write_had() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_changes_are_rejected() {
     let volume = Super::new(&identity()).unwrap();
     let none = Changes { voters: Some([None; SLOTS]), ..Changes::default() };
-    assert_eq!(volume.changed(&none, KEY), Err(Corruption::Value), "somebody must vote");
+    assert_eq!(
+        volume.changed(&none, KEY),
+        Err(Corruption::Value),
+        "at least one voter is required"
+    );
     let longer = Changes { lease_ms: Some(60_001), ..Changes::default() };
     assert_eq!(volume.changed(&longer, KEY), Err(Corruption::Value));
     let same = volume.changed(&Changes::default(), KEY).unwrap();
