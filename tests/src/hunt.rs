@@ -162,7 +162,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::ClaimWithoutLook => (storm(600), Told::Core("each_mutant_is_caught_by_some_seed")),
         Mutant::LeaseFromCompletion => (None, Told::Core("each_mutant_is_caught_by_some_seed")),
         Mutant::ClaimWithoutLease => {
-            (None, Told::Core("a_claim_is_a_lease_and_nothing_comes_of_it_after_its_end"))
+            (None, Told::Core("claim_is_abandoned_when_its_lease_expires"))
         }
         Mutant::GrantOfOldTerm => {
             (None, Told::Core("a_grant_of_an_older_term_would_give_a_lock_to_two"))
@@ -229,13 +229,13 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         }
         Mutant::MovedNameKept => (None, Told::Core("a_name_that_is_moved_takes_its_time_along")),
         Mutant::LostRootIgnored => {
-            (None, Told::Core("a_leader_that_ignores_a_lost_root_would_go_on_from_the_one_before"))
+            (None, Told::Core("mutant_that_ignores_lost_root_continues_from_older_root"))
         }
         Mutant::HeadIgnored => {
-            (None, Told::Core("voters_write_nothing_to_a_device_that_another_has_labelled"))
+            (None, Told::Core("voters_do_not_write_to_device_with_foreign_label"))
         }
         Mutant::WriteWithoutLook => {
-            (None, Told::Core("voters_that_do_not_look_would_write_into_what_replaced_the_volume"))
+            (None, Told::Core("mutant_without_device_check_writes_to_reformatted_device"))
         }
         Mutant::GrantWakesNoWaiter
         | Mutant::CancelWakesNoWaiter
@@ -297,7 +297,7 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::LoggedBeforeFlush
         | Mutant::EntryInPlace
         | Mutant::FrozenWithoutJournals => (None, Told::Test("mistakes_with_entries_are_noticed")),
-        Mutant::ForeignEntryTaken => (None, Told::Core("entries_of_other_mounts_are_none")),
+        Mutant::ForeignEntryTaken => (None, Told::Core("entries_of_other_clients_are_ignored")),
         Mutant::ReplaySkipped => {
             (Some((&mount::SCENARIO, 60)), Told::Story(journals::DIES_IN_FSYNC))
         }

@@ -84,8 +84,7 @@ fn quoted(text: &str, mark: char) -> impl Iterator<Item = (&str, &str)> {
 fn as_test(word: &str) -> Option<(&str, &str)> {
     let (modules, name) = word.rsplit_once("::").unwrap_or(("", word));
     let plain = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
-    let is_short = matches!(name, "short_lives" | "long_lives");
-    (plain && (is_short || name.matches('_').count() >= 3)).then_some((modules, name))
+    (plain && name.matches('_').count() >= 3).then_some((modules, name))
 }
 
 /// Whether what stands between backquotes is there, if it names something. A test that follows a
