@@ -2,7 +2,8 @@
 //!
 //! # Architecture invariants
 //!
-//! * There is no file-system logic here: whatever Outrider decides, `outrider-core` decides.
+//! * `outrider-core` decides what an operation does. Keeping the kernel's caches coherent with it
+//!   is done here, in [`mount`].
 //! * The thread that drives a node never blocks in a transfer: [`disk`] has threads of its own, and
 //!   [`net`] only does what is ready. It sleeps in one place, [`wait`].
 

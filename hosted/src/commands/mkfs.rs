@@ -50,7 +50,7 @@ pub(crate) struct Options {
     size: Option<u64>,
     /// How many mounts there may be at one time: from 1 to 4096, 64 if not given.
     ///
-    /// Each costs the server memory, whether it is there or not: some 0.4 MiB.
+    /// Each costs the server memory, whether it is there or not: about 0.22 MiB.
     #[arg(long, value_name = "NR", value_parser = parse_clients())]
     clients: Option<u32>,
     /// How long the leader's lease runs, in milliseconds: from 100 to 60000, 1000 if not given.
