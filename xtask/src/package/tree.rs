@@ -88,7 +88,8 @@ impl Tree {
         let documents = self.root.join(DOCUMENTS);
         fs::create_dir_all(&documents).map_err(|error| failed(&documents, error))?;
         let mut copy = Command::new("cp");
-        copy.current_dir(root()).arg("--recursive").args(["README.md", "docs"]).arg(&documents);
+        copy.current_dir(root()).args(["--recursive", "README.md", "CONTRIBUTING.md", "docs"]);
+        copy.arg(&documents);
         run_quietly("cp", &mut copy)?;
         self.put(&format!("{DOCUMENTS}/copyright"), licences::of("outrider-hosted")?)?;
         chmod(&documents, "u=rwX,go=rX")
