@@ -25,8 +25,8 @@
 //!
 //! # Order of locks
 //!
-//! The queue's, then the core's. All others (what is pending, free memory, jobs of the movers) are
-//! held for a push or a pop, with no other taken meanwhile.
+//! The queue's lock comes before the core's. A transfer takes `starved`, then `pending`, then the
+//! lock of the free memory. The others are held for one push or pop.
 //!
 //! # What a mount tells of itself
 //!
