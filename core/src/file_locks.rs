@@ -38,7 +38,6 @@ pub mod client;
 pub mod server;
 
 mod message;
-mod requests;
 mod table;
 mod waiters;
 

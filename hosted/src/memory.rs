@@ -8,6 +8,7 @@ use memmap2::{Advice, MmapMut, MmapOptions};
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, lend};
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
 
@@ -77,6 +78,40 @@ pub fn share_heap() {
 pub fn keep_resident() {
     // A user may lock too little.
     let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
+}
+
+/// Heap buffers that are borrowed for `'static`, as a core wants them, and freed when they return.
+#[derive(Debug, Default)]
+pub(crate) struct HeapBuffers {
+    /// Address and length of each.
+    lent: BTreeSet<(usize, usize)>,
+}
+
+impl HeapBuffers {
+    /// A zeroed buffer.
+    pub(crate) fn lend(&mut self, bytes: usize) -> &'static mut [u8] {
+        let buffer = Box::leak(vec![0; bytes].into_boxed_slice());
+        self.lent.insert((buffer.as_ptr().addr(), bytes));
+        buffer
+    }
+
+    /// Frees a buffer, or returns it if it did not come from [`lend`](Self::lend).
+    #[expect(unsafe_code, reason = "a leaked box has no safe way back")]
+    pub(crate) fn free(&mut self, buffer: &'static mut [u8]) -> Option<&'static mut [u8]> {
+        if !self.lent.remove(&(buffer.as_ptr().addr(), buffer.len())) {
+            return Some(buffer);
+        }
+        // SAFETY: `lend` has leaked a box with this address and length, and `buffer` is the only
+        // reference to it.
+        drop(unsafe { Box::from_raw(buffer) });
+        None
+    }
+
+    /// Whether all buffers have come back.
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lent.is_empty()
+    }
 }
 
 /// Memory for what goes before the process does. It is given back with this.

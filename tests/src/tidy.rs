@@ -45,7 +45,8 @@ const CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// Modules of core that any other may use.
-const BASE: &[&str] = &["arena", "crc32c", "error", "limits", "list", "mutant", "node"];
+const BASE: &[&str] =
+    &["arena", "crc32c", "error", "indexed", "limits", "list", "mutant", "node", "quota"];
 const FORMATS: &[&str] = &["format"];
 const ON_CLIENTS: &[&str] = &["format", "roster"];
 const ON_BLOCKS: &[&str] = &["format", "block"];

@@ -25,7 +25,6 @@
 //!   the conflicting lock may still be in flight.
 
 use super::message::{Ask, Message, Tell};
-use super::requests::{Next, Request, Requests, Stage};
 use super::table::MountTable;
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
@@ -38,6 +37,9 @@ use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
+use requests::{Next, Request, Requests, Stage};
+
+mod requests;
 
 /// How long the end of another host's open file is given to reach the leader.
 pub const DOUBT: Duration = Duration::from_millis(25);

@@ -9,9 +9,8 @@
 //!   and never starves reads.
 //! * A piece keeps its length, by which it finds its way back to its class.
 
-use crate::memory::zeroed;
+use crate::memory::{HeapBuffers, zeroed};
 use outrider_core::client::op::IO_BYTES_MAX;
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -42,8 +41,7 @@ pub(super) fn pieces(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
 #[derive(Debug)]
 pub(super) struct Memory {
     free: Mutex<[Vec<Piece>; CLASSES.len()]>,
-    /// Address and length of the pieces that came from the heap.
-    on_heap: Mutex<BTreeSet<(usize, usize)>>,
+    on_heap: Mutex<HeapBuffers>,
 }
 
 impl Memory {
@@ -69,7 +67,7 @@ impl Memory {
         classes.filter(|((len, _), _)| *len >= bytes).find_map(|(_, pieces)| pieces.pop())
     }
 
-    fn on_heap(&self) -> MutexGuard<'_, BTreeSet<(usize, usize)>> {
+    fn on_heap(&self) -> MutexGuard<'_, HeapBuffers> {
         self.on_heap.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,12 +78,8 @@ impl Memory {
             let pieces = &mut self.free()[class];
             if pieces.len() > CLASSES[class].1 / 2 { pieces.pop() } else { None }
         });
-        pooled.unwrap_or_else(|| {
-            let len = class.map_or(bytes, |class| CLASSES[class].0);
-            let piece = Box::leak(vec![0; len].into_boxed_slice());
-            self.on_heap().insert((piece.as_ptr().addr(), len));
-            piece
-        })
+        let len = class.map_or(bytes, |class| CLASSES[class].0);
+        pooled.unwrap_or_else(|| self.on_heap().lend(len))
     }
 
     /// The longest piece for the core with this many bytes or fewer, but at least the shortest.
@@ -95,13 +89,8 @@ impl Memory {
     }
 
     /// Takes a piece back.
-    #[expect(unsafe_code, reason = "the core borrows buffers for 'static, so they are leaked")]
     pub(super) fn give(&self, piece: Piece) {
-        if self.on_heap().remove(&(piece.as_ptr().addr(), piece.len())) {
-            // SAFETY: `lend` has leaked a box with this address and length, and `piece` is the only
-            // reference to it.
-            return drop(unsafe { Box::from_raw(piece) });
-        }
+        let Some(piece) = self.on_heap().free(piece) else { return };
         let class = CLASSES.iter().position(|(len, _)| *len == piece.len());
         let class = class.expect("pieces keep their length");
         self.free()[class].push(piece);

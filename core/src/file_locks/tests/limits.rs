@@ -1,4 +1,4 @@
-//! File locks in large numbers, at the limits of users and mounts, and under leaders with less room.
+//! File locks in large numbers: at the limits of users, and under leaders with less room.
 
 use super::std::vec::Vec;
 use super::{RANGES, byte, new_client, new_server};

@@ -157,7 +157,7 @@ impl Cluster {
         let limits = MountLimits { journal_blocks: 0, ..MountLimits::DEFAULT };
         let mut measure = Arena::measuring();
         drop(Mount::carve(&mut measure, &limits, &config));
-        let bytes = measure.bytes_used();
+        let bytes = measure.bytes_eager();
         let mut measure = Arena::measuring();
         drop(Platform::carve(&mut measure, &limits, &config));
         self.members.push(Member::new(Region::new(measure.bytes_used()), bytes, |arena| {

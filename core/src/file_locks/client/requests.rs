@@ -1,11 +1,11 @@
 //! The lock requests of a mount's programs, indexed by what has to happen to each next.
 //!
-//! The [client](super::client) has the state diagram. Each query takes logarithmic time, however
+//! The [client](super) has the state diagram. Each query takes logarithmic time, however
 //! many requests wait.
 
-use super::client::{AskId, Outcome, Want};
-use super::{Family, File, FileLock};
+use super::{AskId, Outcome, Want};
 use crate::arena::{Arena, ArenaFull};
+use crate::file_locks::{Family, File, FileLock};
 use crate::format::Ino;
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
