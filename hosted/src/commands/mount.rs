@@ -856,7 +856,8 @@ fn attend(
     } else if mount.replies().writes_copies() {
         tell(
             "before Linux 6.16, late write-back of a shared writable mapping can overwrite another \
-             host's change to the same page: do not write to a file that another host maps writable",
+             host's change to the same page: do not write to a file that another host maps \
+             writable",
         );
     }
     let mount = Arc::new(mount);

@@ -63,7 +63,8 @@ pub(crate) fn senseless(path: &Path) -> Failure {
 
 fn refused(path: &Path) -> Failure {
     Failure::new(format!(
-        "the mount of {} answers that only to a privileged caller; run it as root, with all capabilities",
+        "the mount of {} answers that only to a privileged caller; run it as root, with all \
+         capabilities",
         path.display()
     ))
 }

@@ -13,8 +13,8 @@
 //!   proved that the caller may do so, or that the kernel checked this same inode in this same
 //!   state.
 //! * A directory's entries do not change if the core can prove that the caller lacks access to it.
-//! * What the core cannot decide fails with [`OpError::Stale`], on which Linux repeats the call once
-//!   with fresh lookups.
+//! * What the core cannot decide fails with [`OpError::Stale`], on which Linux repeats the call
+//!   once with fresh lookups.
 //!
 //! # What the kernel is known to have checked
 //!

@@ -1,12 +1,12 @@
 //! The daemon's handling of SYNCFS and DESTROY.
 //!
-//! DESTROY is normally never answered: the daemon commits, leaves the volume and exits, and its exit
-//! ends the connection. So umount(2) returns when all changes are durable and the volume's device
-//! is closed, without any helper program. DESTROY is answered earlier in two cases:
+//! DESTROY is normally never answered: the daemon commits, leaves the volume and exits, and its
+//! exit ends the connection. So umount(2) returns when all changes are durable and the volume's
+//! device is closed, without any helper program. DESTROY is answered earlier in two cases:
 //!
 //! * at once, if `outrider umount` has locked the [`Marker`]: it waits for the exit by itself;
-//! * after the sync timeout, because every sync(2) on the host blocks behind the unmount. The daemon
-//!   then goes on in the background.
+//! * after the sync timeout, because every sync(2) on the host blocks behind the unmount. The
+//!   daemon then goes on in the background.
 
 use outrider_hosted::fuse::{PendingReply, SuperblockHandler};
 use outrider_hosted::mounts::marker::Marker;

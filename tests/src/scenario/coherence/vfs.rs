@@ -175,7 +175,7 @@ pub(super) fn acl_name() -> XattrNameBuf {
 }
 
 impl Host {
-    /// Sends a request. Returns when the thread runs again, with the version at the time of sending.
+    /// Sends a request. Returns when the thread runs again, with the version when it was sent.
     async fn call(&self, thread: u32, op: Op) -> (Result<Done, OpError>, Valid, u64) {
         let version = self.caches.borrow().counter;
         let (result, valid) = self.request(thread, op, Vec::new()).await;
