@@ -389,7 +389,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             let actions =
                 self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
                     caching.into_iter().for_each(|caching| replies.open_with(id, caching));
-                    self.reply(replies, id, result.clone(), bytes, pending.what, valid);
+                    self.reply(replies, id, result, bytes, pending.what, valid);
                 });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));

@@ -438,7 +438,7 @@ impl<'m> Slots<'m> {
     pub(super) fn stand(&mut self, at: usize, stage: Stage) {
         let rests = matches!(stage, Stage::Parked(park) if !park.is_local());
         self.update(at, |state| {
-            (state.stage, state.is_active) = (stage, state.is_active && !rests)
+            (state.stage, state.is_active) = (stage, state.is_active && !rests);
         });
     }
 

@@ -115,8 +115,8 @@ fn attach_loop(control: &File, root: &OwnedFd) -> io::Result<OwnedFd> {
         mknodat(root, NODE, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number(index)?)?;
         let configured = openat(root, NODE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
             .map_err(io::Error::from)
-            // SAFETY: `config` has the layout that the request reads, and outlives the call.
             .and_then(|device| {
+                // SAFETY: `config` has the layout that the request reads, and outlives the call.
                 match unsafe { ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) } {
                     0 => Ok(device),
                     _ => Err(io::Error::last_os_error()),
