@@ -148,6 +148,8 @@ pub(in crate::server) struct Planner<'m> {
     is_failing: bool,
     /// The last failure was for want of space.
     is_cramped: bool,
+    /// The free blocks when the last choice began, if deletes waited for space then. Else 0.
+    urgent_free: u64,
     /// When the last choice began, only the server had room to merge.
     pub(in crate::server) is_tight: bool,
     /// Where the outputs of what was chosen go.
@@ -182,6 +184,7 @@ impl<'m> Planner<'m> {
             not_before: None,
             is_failing: false,
             is_cramped: false,
+            urgent_free: 0,
             is_tight: false,
             placement: Placement::default(),
             reclaim: Reclaim::default(),
@@ -230,7 +233,12 @@ impl<'m> Planner<'m> {
         store: &Store<'_>,
         own: &[Run],
     ) -> Option<Aim> {
-        self.not_before = self.not_before.filter(|at| *at > now);
+        // Waiting deletes end the pause after a lack of space, if a merge has more room now.
+        let has_more_room = self.is_failing
+            && self.is_cramped
+            && self.reclaim.is_urgent()
+            && store.trees.free.free_blocks() > self.urgent_free;
+        self.not_before = self.not_before.filter(|at| *at > now && !has_more_room);
         self.is_failing &= self.not_before.is_some();
         if self.place.is_some() || self.not_before.is_some() {
             return None;
@@ -482,6 +490,8 @@ impl<'m> Planner<'m> {
         let room = Room::measure(cx)?;
         let is_remote = self.executor != Executor::Server;
         self.is_tight = room.is_tight();
+        let free = cx.store.trees.free.free_blocks();
+        self.urgent_free = if self.reclaim.is_urgent() { free } else { 0 };
         self.placement = room.placement(is_remote, self.reclaim.is_urgent());
         let bounds = match self.is_cramped {
             true => Bounds::SMALLEST,
