@@ -249,8 +249,15 @@ impl<'m> Mount<'m> {
     }
 
     fn context(&mut self, slot: usize, now: Instant) -> (&mut Fs<'m>, Context<'_, 'm>) {
-        let volume =
-            Statfs { blocks: 1, blocks_free: 1, blocks_available: 1, inodes: 1, inodes_free: 1 };
+        // Ample free space, because it limits speculative preallocation.
+        let blocks = 1 << 40;
+        let volume = Statfs {
+            blocks,
+            blocks_free: blocks,
+            blocks_available: blocks,
+            inodes: 1,
+            inodes_free: 1,
+        };
         let cx = Context {
             items: &mut self.items,
             reader: None,

@@ -218,13 +218,16 @@ impl Drop for Writer {
     }
 }
 
+/// Opens the file that a mount fills. Each has its own: truncating another's would free space.
+fn filler(at: &Path) -> fs::File {
+    let name = format!("all of {}", at.file_name().unwrap().display());
+    fs::OpenOptions::new().create(true).append(true).open(at.join(name)).unwrap()
+}
+
 /// Takes all space that a mount can have. What merging and other mounts free comes a little later.
 fn fill(at: &Path) {
     const REFUSALS: u32 = 4;
-    // Each has its own: to cut another's would free space.
-    let name = format!("all of {}", at.file_name().unwrap().display());
-    let how = fs::OpenOptions::new().create(true).append(true).open(at.join(name));
-    let mut file = how.unwrap();
+    let mut file = filler(at);
     let (mut end, mut len) = (file.metadata().unwrap().len(), 1 << 24);
     while len >= 4096 {
         match fallocate(&file, FallocateFlags::empty(), end, len) {
@@ -257,6 +260,8 @@ fn a_write_that_fails_changes_no_size_that_another_host_has_set() {
     // The kernel here knows the file as it was opened: empty.
     elsewhere.write_all_at(&[b'x'; 10_001], 0).unwrap();
     elsewhere.sync_all().unwrap();
+    // A full volume refuses new files.
+    drop((filler(&there), filler(&here)));
     [&there, &here].into_iter().for_each(|at| fill(at));
     assert_eq!(writer.write("1048576"), NO_SPACE);
     assert_eq!(size(), 10_001);
