@@ -32,6 +32,8 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 const CLOCKS_APART: Duration = Duration::from_secs(5);
 /// A volume is nearly full from so many hundredths on.
 const NEARLY_FULL: u64 = 95;
+/// A volume with fewer free blocks is full. Commits and compactions vary the count by up to this.
+const FULL_BLOCKS: u64 = 256;
 
 /// How a volume is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -331,14 +333,14 @@ fn full(answer: &Answer) -> Option<String> {
         0 => String::new(),
         bytes => format!("; {} are kept back for mounts that were cut off", size::show(bytes)),
     };
-    let is_full = used(answer) >= 100;
+    let is_full = answer.space.blocks_free < FULL_BLOCKS;
     is_full.then(|| format!("the volume is full: delete files, or use another volume{kept}"))
 }
 
 /// Whether there soon is none.
 fn nearly_full(answer: &Answer) -> Option<String> {
     let left = size::show(answer.space.blocks_free.saturating_mul(BLOCK_BYTES as u64));
-    let is_near = (NEARLY_FULL..100).contains(&used(answer));
+    let is_near = used(answer) >= NEARLY_FULL && answer.space.blocks_free >= FULL_BLOCKS;
     is_near.then(|| format!("the volume is nearly full, {left} are left: delete files"))
 }
 
