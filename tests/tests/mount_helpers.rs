@@ -1,7 +1,6 @@
 //! The program as the helper of mount(8) and umount(8): fstab, bind mounts and namespaces.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
 use crate::process::{Process, program};

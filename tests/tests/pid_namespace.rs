@@ -1,5 +1,4 @@
 //! A mount whose process has its own pid namespace, used by programs outside it.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{Process, program};
 use crate::volume::{Mount, Volume};

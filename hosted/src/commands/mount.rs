@@ -189,7 +189,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if let Some(namespace) = &options.namespace {
         // The daemon starts here, where this program's file can be found, and enters by itself.
         if !(options.foreground || options.background || options.fake || parsed.remount) {
-            return start(options).map_err(cannot_start);
+            return start(options).map_err(|error| cannot_start(&error));
         }
         let entered = enter_namespace(namespace, &[&options.device, &options.dir]);
         entered.map_err(|error| system(namespace, "enter the mount namespace", &error))?;
@@ -222,10 +222,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.foreground || options.background {
         return serve(options, &parsed, &volume).map(|()| 0);
     }
-    start(options).map_err(cannot_start)
+    start(options).map_err(|error| cannot_start(&error))
 }
 
-fn cannot_start(error: io::Error) -> Failure {
+fn cannot_start(error: &io::Error) -> Failure {
     Failure::new(format!("cannot start a process: {error}"))
 }
 

@@ -188,7 +188,7 @@ impl Host {
         for (id, InFlight { tracked, finished, .. }) in connection.in_flight.extract_if(.., is_due)
         {
             let ((done, valid), _) = finished.expect("it has finished");
-            let result = done.as_ref().map(|done| done.reply.clone()).map_err(|error| *error);
+            let result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
             let listing = done.as_ref().map_or(&[][..], |done| &done.data);
             let outcome = Outcome { result: &result, listing, valid };
             let write =

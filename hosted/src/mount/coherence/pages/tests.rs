@@ -25,7 +25,7 @@ fn enqueue(pages: &mut Pages, id: u64, op: Op) -> Vec<Action> {
 
 fn ask(pages: &mut Pages, id: u64, piece: u64) -> Vec<Action> {
     let (at, len) = (piece * PIECE, PIECE as u32);
-    enter(pages, id, Op::ReadPages { ino: FILE, handle: Handle(1), at, len, stores: false })
+    enqueue(pages, id, Op::ReadPages { ino: FILE, handle: Handle(1), at, len, stores: false })
 }
 
 fn answer(pages: &mut Pages, id: u64) -> Vec<Action> {
@@ -73,7 +73,7 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
     ask(pages, 1, 0);
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
     let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: false };
-    assert!(enter(pages, 2, write).is_empty() && ask(pages, 3, 0).is_empty());
+    assert!(enqueue(pages, 2, write).is_empty() && ask(pages, 3, 0).is_empty());
     assert!(matches!(ask(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)]), "other pages");
     let id = attempted(&answer(pages, 1));
     assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Submit(RequestId(2), _))));
