@@ -119,7 +119,7 @@ impl Barrier {
     /// Whether a recall of this lock must still wait for a reply. If it need not because the reply
     /// can be discarded, the inode is added to those that the recall must `invalidate`.
     pub(super) fn holds_up(
-        &self,
+        &mut self,
         now: Instant,
         lock: &LockName,
         awaited: Awaited,
@@ -130,8 +130,11 @@ impl Barrier {
         };
         let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(lock));
         let discarded = inode.filter(|inode| inode.is_discardable && self.is_current(inode));
-        invalidate.extend(discarded.map(|inode| inode.ino));
-        discarded.is_none()
+        let Some(SentInode { ino, .. }) = discarded else { return true };
+        invalidate.push(ino);
+        // Under a later grant, the attributes that the kernel keeps would not be current any more.
+        self.threads.entry(awaited.thread).and_modify(|last| last.sent.locks.clear());
+        false
     }
 
     /// The entry that an awaited LOOKUP reply carries.

@@ -216,7 +216,7 @@ impl Metadata {
         perform: &impl Fn(Action),
     ) {
         let mut retain = |awaited: &mut Vec<Awaited>| {
-            let (now, state) = (kernel.now(), locked(&self.0));
+            let (now, mut state) = (kernel.now(), locked(&self.0));
             awaited.retain(|reply| state.barrier.holds_up(now, lock, *reply, inodes));
         };
         let mut pause = POLL_MIN;

@@ -150,7 +150,7 @@ impl Caches {
         match self.dentries.get(&place).filter(|dentry| dentry.ino == ino) {
             Some(dentry) => dentry.expiry.set(expiry),
             None => {
-                drop(self.dentries.insert(place, Rc::new(Dentry { ino, expiry: expiry.into() })))
+                drop(self.dentries.insert(place, Rc::new(Dentry { ino, expiry: expiry.into() })));
             }
         }
     }
@@ -201,7 +201,9 @@ impl Host {
     /// The notification that expires an entry.
     pub(super) async fn expire(&self, dir: Ino, name: &[u8]) -> Notified {
         let _lock = self.lock_dir(dir, Hold::Exclusive).await;
-        let place = (dir, NameBuf::parse(name).expect("a name"));
+        // A listing also has `.` and `..`, which are no entries.
+        let Ok(name) = NameBuf::parse(name) else { return Notified::Unknown };
+        let place = (dir, name);
         let expired = self.caches.borrow().dentries.get(&place).map(|at| at.expiry.take());
         expired.map_or(Notified::Unknown, |_| Notified::Forgotten)
     }
