@@ -436,7 +436,8 @@ impl<'m> Slots<'m> {
 
     /// Moves an operation to a stage other than [`Stage::Free`].
     pub(super) fn stand(&mut self, at: usize, stage: Stage) {
-        let rests = matches!(stage, Stage::Parked(park) if !park.is_local());
+        let is_over = stage == Stage::Said && matches!(self.bodies[at].say, Some(Say::Done(_)));
+        let rests = is_over || matches!(stage, Stage::Parked(park) if !park.is_local());
         self.update(at, |state| {
             (state.stage, state.is_active) = (stage, state.is_active && !rests);
         });

@@ -228,7 +228,8 @@ fn survives_full_leader() -> bool {
     pair.ask(Ask::Try, byte(4, 0));
     assert!(pair.settle());
     (3..4096).for_each(|at| assert_eq!(pair.ask(Ask::Try, byte(2 * at, 0)), Tell::Granted));
-    (2..700).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    // Even inodes do not share the counter of the recalled file, so each is left to the mount.
+    (2..700).for_each(|at| pair.begin(USER, Want::Try, of_file(2 * at)));
     if !pair.settle() {
         return false;
     }

@@ -57,13 +57,17 @@ fn requests_that_wait_for_locks_delay_no_other_request() {
     assert!(waiters_stall_nothing());
 }
 
-/// Whether the truncations that wait for an inode all end if the first two are killed: the second
-/// has then been woken for the inode, but has never claimed it.
+/// Whether the requests that wait for an inode all end if the first two are killed. The second has
+/// then been woken for the inode, and as a reader it has neither a claim nor a turn to release.
 fn killed_waiter_wakes_next() -> bool {
     let mut rig = rig();
     let (ino, set) = (Ino(9 << 10), SetAttr { size: Some(0), ..SetAttr::default() });
     for id in 100..104 {
-        assert!(rig.submit(id, Op::Setattr { ino, handle: None, set }));
+        let op = match id {
+            101 => Op::Listxattr { ino },
+            _ => Op::Setattr { ino, handle: None, set },
+        };
+        assert!(rig.submit(id, op));
     }
     rig.run(SECOND);
     for id in [100, 101] {
