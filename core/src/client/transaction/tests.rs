@@ -20,7 +20,8 @@ use crate::format::super_block::tests::identity;
 use crate::format::super_block::{Identity, Super};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{
-    Loan, ManifestRoot, PoolPart, PoolPartRecord, PoolParts, Transaction, TransactionDone,
+    Loan, LoanPurpose, ManifestRoot, PoolPart, PoolPartRecord, PoolParts, Transaction,
+    TransactionDone,
 };
 use crate::format::{Block, BlockNo, CommitNo, Ino, Seq};
 use crate::lock::GROUP_KEYS;
@@ -42,6 +43,8 @@ const LIMITS: LoanLimits =
 const POOLS: [Pool; 4] = [Pool::Data, Pool::Runs, Pool::Inodes, Pool::RunIds];
 /// Blocks that the server never lends.
 const FREE_MIN: usize = 30;
+/// The first block of the delete reserve. All other free blocks lie before it.
+const RESERVE_START: u64 = 4200;
 
 fn volume() -> Super {
     let identity = Identity { blocks: VOLUME_BLOCKS, ..identity() };
@@ -60,6 +63,8 @@ fn numbers(extent: &PoolPart) -> std::ops::Range<u64> {
 struct Server {
     accounts: [Account; 4],
     free: BTreeSet<u64>,
+    /// Free blocks that are lent only for deletes, and for transactions that cannot begin.
+    reserve: BTreeSet<u64>,
     next_ino: u64,
     next_id: u64,
     files: BTreeSet<u64>,
@@ -84,19 +89,27 @@ impl Server {
     }
 
     /// Lends up to so many blocks, in pieces of at most so many.
-    fn take(&mut self, pool: Pool, mut wanted: u32, piece: u32, lent: &mut Vec<PoolPartRecord>) {
+    fn take(
+        &mut self,
+        pool: Pool,
+        uses_reserve: bool,
+        mut wanted: u32,
+        piece: u32,
+        lent: &mut Vec<PoolPartRecord>,
+    ) {
         for turn in 0..16 {
             let full = self.account(pool).extents().len() >= EXTENTS_HIGH;
-            if wanted == 0 || full || self.free.len() <= FREE_MIN {
+            let free = if uses_reserve { &mut self.reserve } else { &mut self.free };
+            if wanted == 0 || full || free.len() <= FREE_MIN {
                 return;
             }
             // Now from the front, now from the middle.
             let from = if turn % 2 == 0 { 0 } else { VOLUME_BLOCKS / 3 };
-            let found = self.free.range(from..).next().or(self.free.first());
+            let found = free.range(from..).next().or(free.first());
             let start = *found.expect("there are more than are kept");
-            let most = wanted.min(piece).min((self.free.len() - FREE_MIN) as u32);
+            let most = wanted.min(piece).min((free.len() - FREE_MIN) as u32);
             let mut count = 0;
-            while count < most && self.free.remove(&(start + u64::from(count))) {
+            while count < most && free.remove(&(start + u64::from(count))) {
                 count += 1;
             }
             self.account(pool).add(Extent::new(BlockNo(start), count.into())).unwrap();
@@ -117,7 +130,7 @@ impl Server {
             let blocks = Extent::new(BlockNo(extent.start), extent.count.into());
             self.account(extent.pool).remove(blocks).expect("what is given back is lent");
             if matches!(extent.pool, Pool::Data | Pool::Runs) {
-                self.free.extend(numbers(&extent));
+                self.release(numbers(&extent));
             }
         }
         let first_ino = self.next_ino;
@@ -132,8 +145,12 @@ impl Server {
         }
         self.next_ino += u64::from(request.inodes);
         self.next_id += u64::from(request.run_ids);
-        self.take(Pool::Data, request.data_blocks, piece, &mut lent);
-        self.take(Pool::Runs, request.run_blocks, piece, &mut lent);
+        let deletes = request.purpose == LoanPurpose::Delete;
+        if deletes {
+            self.merge();
+        }
+        self.take(Pool::Data, false, request.data_blocks, piece, &mut lent);
+        self.take(Pool::Runs, deletes, request.run_blocks, piece, &mut lent);
         if self.free.len() < FREE_MIN + 20 {
             self.merge();
         }
@@ -147,9 +164,15 @@ impl Server {
 
     /// All runs are merged away, to somewhere else.
     fn merge(&mut self) {
-        for run in self.runs.drain(..) {
-            self.free.extend(run.extent().start().0..run.extent().end().0);
+        for run in core::mem::take(&mut self.runs) {
+            self.release(run.extent().start().0..run.extent().end().0);
         }
+    }
+
+    /// Frees the blocks of one extent.
+    fn release(&mut self, blocks: std::ops::Range<u64>) {
+        let free = if blocks.start >= RESERVE_START { &mut self.reserve } else { &mut self.free };
+        free.extend(blocks);
     }
 
     /// Carries out a transaction, if it was not before. It may say that an item is deleted which
@@ -319,6 +342,8 @@ impl World {
         let free = (300..300 + blocks as u64 * 2).filter(|block| block % 67 < 40).take(blocks);
         let server = Server {
             free: free.collect(),
+            // Extents of 10 blocks: the largest transaction needs several.
+            reserve: (RESERVE_START..RESERVE_START + 720).filter(|block| block % 12 < 10).collect(),
             next_ino: 2 * GROUP_KEYS,
             next_id: 9,
             open: Seq(5),
