@@ -81,8 +81,19 @@ pub trait Kernel {
     /// Waits until the mount has received the requests that the kernel has queued so far.
     async fn drain_requests(&self);
 
-    /// Whether there is proof that a thread is in no call that can receive entries or attributes.
-    async fn has_left_call(&self, thread: u32) -> bool;
+    /// What can be proven about a thread.
+    async fn observe(&self, thread: u32) -> Observed;
+}
+
+/// What a thread was seen to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Observed {
+    /// It has exited, or is in no call that can receive entries or attributes.
+    LeftCall,
+    /// It sleeps interruptibly, and has run since any earlier wake-up.
+    Asleep,
+    /// Nothing is proven.
+    Unknown,
 }
 
 /// A step for the owner to take.
@@ -166,7 +177,7 @@ impl Coherence {
     /// SETATTR that stands for an ioctl, whose reply has no attributes.
     pub fn begin(&self, id: RequestId, request: &Request<Buffer>, is_ioctl: bool) -> Tracked {
         let (op, thread) = (&request.op, request.caller.pid);
-        let subject = match *op {
+        let mut subject = match *op {
             Op::Release { ino, handle } => match locked(&self.pages).close(ino, handle) {
                 Some(access) if access.writes() => Subject::WriterClosed(ino),
                 Some(_) | None => Subject::None,
@@ -174,7 +185,7 @@ impl Coherence {
             _ if is_ioctl => Subject::None,
             _ => Subject::of(op),
         };
-        self.metadata.begin(thread, op, &subject);
+        self.metadata.begin(thread, op, &mut subject);
         let role = Role::of(op);
         if let Role::WritesBack(ino) = role {
             locked(&self.pages).begin_write_back(id, ino);

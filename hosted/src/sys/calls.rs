@@ -94,6 +94,17 @@ pub fn is_in_unrelated_call(thread: u32) -> bool {
         .is_ok_and(|status| status.is_zombie() || is_unrelated && !status.is_dumping_core())
 }
 
+/// Whether a thread was off the run queue, and was then seen to sleep interruptibly. If it had been
+/// woken before this call, it has reached a later sleep.
+///
+/// The state alone would not show that: a thread that is preempted just before it waits has the
+/// state of a sleeping one. `/proc/TID/syscall` reports such a thread as running.
+#[must_use]
+pub fn is_asleep(thread: u32) -> bool {
+    let Some(thread) = Process::thread(thread) else { return false };
+    thread.read("syscall").is_ok_and(|line| line.contains("0x")) && thread.state() == Some('S')
+}
+
 fn parse(line: &str) -> Call {
     let mut fields = line.split_ascii_whitespace();
     let number = fields.next().and_then(|number| number.parse::<libc::c_long>().ok());

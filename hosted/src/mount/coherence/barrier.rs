@@ -12,7 +12,8 @@
 //! * A thread has one synchronous request at a time, so one record for each thread is enough.
 //! * A record ends for one of these reasons only:
 //!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
-//!   2. [`Kernel::has_left_call`](super::Kernel::has_left_call) proves that the call has returned.
+//!   2. [`Kernel::observe`](super::Kernel::observe) shows that the thread has left the call, or that
+//!      it sleeps interruptibly for something other than a request to this mount.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since
 //!      the lock was granted.
 //!   4. The reply's TTL and [`LATE`] have passed.
@@ -63,6 +64,10 @@ struct Unapplied {
     entry_locks: Vec<LockName>,
     serial: u64,
     deadline: Instant,
+    /// The thread's requests, this one included, for which it may still sleep.
+    unanswered: u32,
+    /// Requests that it may have sent while it applied the reply.
+    nested: u64,
 }
 
 /// A reply that a recall waits for.
@@ -87,7 +92,35 @@ impl Barrier {
         self.serials += 1;
         let entry_locks = sent.entry.iter().map(|(dir, _)| LockName::inode(*dir)).collect();
         let (serial, deadline) = (self.serials, now.plus(ttl + LATE));
-        self.threads.insert(thread, Unapplied { sent, entry_locks, serial, deadline });
+        let last = Unapplied { sent, entry_locks, serial, deadline, unanswered: 1, nested: 0 };
+        self.threads.insert(thread, last);
+    }
+
+    /// The reply that was last recorded for this thread, to be marked after it is written.
+    pub(super) fn last(&self, thread: u32) -> Option<Awaited> {
+        self.threads.get(&thread).map(|last| Awaited { thread, serial: last.serial })
+    }
+
+    /// The thread has sent a request for which it may sleep while it applies its last reply.
+    pub(super) fn on_nested_request(&mut self, thread: u32) -> Option<Awaited> {
+        let last = self.threads.get_mut(&thread)?;
+        (last.unanswered, last.nested) = (last.unanswered + 1, last.nested + 1);
+        self.last(thread)
+    }
+
+    /// This reply, or that to a request nested in it, has been written and has woken the thread.
+    pub(super) fn on_written(&mut self, Awaited { thread, serial }: Awaited) {
+        if let Some(last) = self.threads.get_mut(&thread).filter(|last| last.serial == serial) {
+            last.unanswered = last.unanswered.saturating_sub(1);
+        }
+    }
+
+    /// A mark, if the thread sleeps for no request that the mount has. A sleep proves that the reply
+    /// was applied if the mark is the same before and after it was seen. A listing has none: it is
+    /// applied while it is copied to the caller's buffer, which can sleep in any way.
+    pub(super) fn sleep_mark(&self, awaited: Awaited) -> Option<u64> {
+        let last = self.find(awaited)?;
+        (last.unanswered == 0 && last.sent.inode.is_some()).then_some(last.nested)
     }
 
     /// Takes a request as evidence about its thread's last reply.
@@ -142,7 +175,7 @@ impl Barrier {
         self.find(awaited)?.sent.entry.clone()
     }
 
-    /// The call that received this reply has returned.
+    /// The thread has gone on from this reply.
     pub(super) fn on_call_left(&mut self, awaited: Awaited) {
         if self.find(awaited).is_some() {
             self.mark_applied(awaited.thread);

@@ -1,9 +1,9 @@
 //! The [`Kernel`] of a real mount.
 
-use super::{Kernel, PagePolicy, locked};
+use super::{Kernel, Observed, PagePolicy, locked};
 use crate::fuse::{Notified, Notifier, Replies};
 use crate::mount::blocking_pool::BlockingPool;
-use crate::sys::calls::{has_exited, is_in_unrelated_call};
+use crate::sys::calls::{has_exited, is_asleep, is_in_unrelated_call};
 use outrider_core::format::Ino;
 use outrider_hal::Instant;
 use rustix::time::{ClockId, clock_gettime};
@@ -73,23 +73,29 @@ impl Kernel for Linux {
         self.replies.catch_up();
     }
 
-    async fn has_left_call(&self, thread: u32) -> bool {
+    async fn observe(&self, thread: u32) -> Observed {
         if has_exited(thread) {
-            return true;
+            return Observed::LeftCall;
         }
         // Reading `/proc` waits while the process is in execve(2), which can wait for this mount.
         // So another thread reads it, and at most one for each calling thread.
         if !locked(&self.probed).insert(thread) {
-            return false;
+            return Observed::Unknown;
         }
         let (probed, (sender, receiver)) = (Arc::clone(&self.probed), sync_channel(1));
         self.pool.run(move || {
-            let has_left = is_in_unrelated_call(thread);
+            let observed = if is_in_unrelated_call(thread) {
+                Observed::LeftCall
+            } else if is_asleep(thread) {
+                Observed::Asleep
+            } else {
+                Observed::Unknown
+            };
             locked(&probed).remove(&thread);
             // After a timeout the receiver is gone, and the barrier asks again.
-            let _ = sender.send(has_left);
+            let _ = sender.send(observed);
         });
-        receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(false)
+        receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(Observed::Unknown)
     }
 }
 

@@ -17,7 +17,7 @@
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{Place, Records, Taken};
-use super::{Action, Kernel, Outcome, Work, locked};
+use super::{Action, Kernel, Observed, Outcome, Work, locked};
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
 use outrider_core::format::Ino;
@@ -54,6 +54,8 @@ pub(super) enum Subject {
     Rename([Place; 2]),
     /// A file that was open for writing. Closing it frees its preallocated blocks.
     WriterClosed(Ino),
+    /// Nothing, but the thread may have sent it while it applied this reply.
+    Nested(Awaited),
 }
 
 impl Subject {
@@ -93,10 +95,15 @@ struct State {
 
 impl Metadata {
     /// Records a request.
-    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &Subject) {
+    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &mut Subject) {
         let state = &mut *locked(&self.0);
         state.barrier.on_request(thread, op);
-        match (subject, op) {
+        if matches!(op, Op::Getxattr { .. } | Op::Write { .. })
+            && let Some(outer) = state.barrier.on_nested_request(thread)
+        {
+            *subject = Subject::Nested(outer);
+        }
+        match (&*subject, op) {
             (Subject::Getattr(ino), _) => state.records.on_getattr(*ino, thread),
             (Subject::Rename([one, other]), _) => {
                 // A recall in progress has taken the records of entries that are still cached.
@@ -141,6 +148,10 @@ impl Metadata {
                     let _ = kernel.invalidate_attributes(*ino);
                 }
             }
+            Subject::Nested(outer) => {
+                write(&no_ttl);
+                locked(&self.0).barrier.on_written(*outer);
+            }
             Subject::None => write(&no_ttl),
             _ if thread == 0 => write(&no_ttl),
             // It was made under no lock, so no recall would follow.
@@ -149,8 +160,12 @@ impl Metadata {
                 if !kernel.can_expire_entries() {
                     outcome.valid.names = Duration::ZERO;
                 }
-                let valid = locked(&self.0).record(kernel.now(), thread, subject, outcome);
+                let mut state = locked(&self.0);
+                let valid = state.record(kernel.now(), thread, subject, outcome);
+                let reply = state.barrier.last(thread);
+                drop(state);
                 write(&valid);
+                reply.into_iter().for_each(|reply| locked(&self.0).barrier.on_written(reply));
             }
         }
     }
@@ -206,6 +221,20 @@ impl Metadata {
         let _ = inodes.into_iter().try_for_each(|ino| kernel.invalidate_attributes(ino).map(drop));
     }
 
+    /// Whether observing a reply's thread proves that it has applied the reply.
+    async fn has_gone_on(&self, kernel: &impl Kernel, reply: Awaited) -> bool {
+        let mark = locked(&self.0).barrier.sleep_mark(reply);
+        match kernel.observe(reply.thread).await {
+            Observed::LeftCall => true,
+            Observed::Asleep if mark.is_some() => {
+                // It may sleep for a request that the mount has not read yet.
+                kernel.drain_requests().await;
+                locked(&self.0).barrier.sleep_mark(reply) == mark
+            }
+            Observed::Asleep | Observed::Unknown => false,
+        }
+    }
+
     /// The reply barrier. Adds to `inodes` those whose invalidation replaces waiting.
     async fn await_replies(
         &self,
@@ -223,7 +252,7 @@ impl Metadata {
         loop {
             retain(&mut awaited);
             for reply in &awaited {
-                if kernel.has_left_call(reply.thread).await {
+                if self.has_gone_on(kernel, *reply).await {
                     locked(&self.0).barrier.on_call_left(*reply);
                 }
             }

@@ -15,7 +15,7 @@ use outrider_core::format::item::Time;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::{Caching, Notified};
 use outrider_hosted::mount::coherence::{
-    Action, Coherence, Kernel, Outcome, PagePolicy, Task, Tracked,
+    Action, Coherence, Kernel, Observed, Outcome, PagePolicy, Task, Tracked,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,6 +60,8 @@ pub(super) struct Host {
     pub(super) moves: Moves,
     /// Threads of which `/proc` would prove that they have left their last call.
     pub(super) idle: RefCell<BTreeSet<u32>>,
+    /// Threads that sleep until a reply of this mount is written.
+    waiting: RefCell<BTreeSet<u32>>,
     coherence: Coherence,
     connection: RefCell<Connection>,
     clock: Cell<Instant>,
@@ -82,6 +84,7 @@ impl Host {
             log,
             moves,
             idle: RefCell::default(),
+            waiting: RefCell::default(),
             coherence: Coherence::default(),
             connection: RefCell::default(),
             clock: Cell::default(),
@@ -104,7 +107,10 @@ impl Host {
             connection.queued.push_back((connection.ids, thread, call));
             connection.ids
         };
-        until(|| self.connection.borrow_mut().replies.remove(&id)).await
+        self.waiting.borrow_mut().insert(thread);
+        let replied = until(|| self.connection.borrow_mut().replies.remove(&id)).await;
+        self.waiting.borrow_mut().remove(&thread);
+        replied
     }
 
     /// Sometimes takes a thread that was just woken off the processor.
@@ -258,7 +264,13 @@ impl Kernel for Host {
         until(|| self.connection.borrow().queued.is_empty().then_some(())).await;
     }
 
-    async fn has_left_call(&self, thread: u32) -> bool {
-        self.idle.borrow().contains(&thread)
+    async fn observe(&self, thread: u32) -> Observed {
+        match self.idle.borrow().contains(&thread) {
+            true if thread.is_multiple_of(2) => Observed::LeftCall,
+            // As in a request to another mount.
+            true => Observed::Asleep,
+            false if self.waiting.borrow().contains(&thread) => Observed::Asleep,
+            false => Observed::Unknown,
+        }
     }
 }
