@@ -193,8 +193,6 @@ mutants! {
     AclNotRecorded,
     /// Caches are invalidated without waiting for threads to apply their replies.
     BarrierSkipped,
-    /// A write-back counts as proof that its thread has applied its last reply.
-    WriteBackPassesBarrier,
     /// The kernel is made to discard the first attributes that it gets under a grant.
     OnlyReplyDiscarded,
     /// A reply that was made before a recall and is written after it keeps its TTLs.

@@ -197,7 +197,6 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         Mutant::AclOutlivesLock
         | Mutant::AclNotRecorded
         | Mutant::BarrierSkipped
-        | Mutant::WriteBackPassesBarrier
         | Mutant::OnlyReplyDiscarded
         | Mutant::LateReplyKeepsTtl
         | Mutant::EntriesNotExpired

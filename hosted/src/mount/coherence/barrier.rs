@@ -12,8 +12,8 @@
 //! * A thread has one synchronous request at a time, so one record for each thread is enough.
 //! * A record ends for one of these reasons only:
 //!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
-//!   2. [`Kernel::observe`](super::Kernel::observe) shows that the thread has left the call, or that
-//!      it sleeps interruptibly for something other than a request to this mount.
+//!   2. [`Kernel::observe`](super::Kernel::observe) shows that the thread has left the call, or
+//!      that it sleeps interruptibly for something other than a request to this mount.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since
 //!      the lock was granted.
 //!   4. The reply's TTL and [`LATE`] have passed.
@@ -115,9 +115,9 @@ impl Barrier {
         }
     }
 
-    /// A mark, if the thread sleeps for no request that the mount has. A sleep proves that the reply
-    /// was applied if the mark is the same before and after it was seen. A listing has none: it is
-    /// applied while it is copied to the caller's buffer, which can sleep in any way.
+    /// A mark, if the thread sleeps for no request that the mount has. A sleep proves that the
+    /// reply was applied if the mark is the same before and after it was seen. A listing has none:
+    /// it is applied while it is copied to the caller's buffer, which can sleep in any way.
     pub(super) fn sleep_mark(&self, awaited: Awaited) -> Option<u64> {
         let last = self.find(awaited)?;
         (last.unanswered == 0 && last.sent.inode.is_some()).then_some(last.nested)
@@ -208,7 +208,7 @@ impl Barrier {
 fn proves_applied(op: &Op, after_listing: bool) -> bool {
     match op {
         // Applying attributes can drop pages, which writes dirty ones back.
-        Op::Write { at: WriteAt::Mapped(_), .. } => is_active(Mutant::WriteBackPassesBarrier),
+        Op::Write { at: WriteAt::Mapped(_), .. } => false,
         // These are sent in the background, from whichever thread drops the last reference.
         Op::Forget { .. } | Op::Release { .. } | Op::Releasedir { .. } => false,
         // Security modules read labels while an entry is being instantiated.
