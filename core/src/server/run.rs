@@ -46,7 +46,7 @@ use super::request::farewell::farewell;
 use super::request::freed::free_quarantined;
 use super::request::greeting::greet;
 use super::request::load::{Loading, load};
-use super::request::loan::loan;
+use super::request::loan::{loan, loan_answer, parse_loan_request};
 use super::request::transaction::{Opened, transaction};
 use super::request::{Context, Halt, Progress};
 use super::table::{Slot as Place, Stage, Work};
@@ -56,7 +56,7 @@ use super::transfers::RETRIES_MAX;
 use super::{Phase, Server};
 use crate::error::{Error, Stop, Wait};
 use crate::format::wire::message::{
-    ClientRequest, Loan, ManifestRoot, Outcome, Payload, PoolParts, ServerAnswer, TransactionDone,
+    ClientRequest, ManifestRoot, Outcome, Payload, ServerAnswer, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo};
@@ -278,9 +278,7 @@ impl Server<'_> {
                 Ok(Progress::Done)
             }
             Work::Loan => {
-                let Ok(ClientRequest::Loan(mut request)) = asked(Kind::Loan) else {
-                    return Err(Halt::Refuse(ErrorCode::Invalid));
-                };
+                let mut request = parse_loan_request(payload)?;
                 if !config.volume.has_journals() {
                     request.journal_blocks = 0;
                 }
@@ -334,10 +332,7 @@ impl Server<'_> {
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
-            Work::Loan => {
-                let lent = PoolParts::new(&slot.loan.lent).expect("of our own making");
-                ServerAnswer::Loan(Loan { number: slot.number, lent })
-            }
+            Work::Loan => loan_answer(slot.number, &slot.loan.lent),
             Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,

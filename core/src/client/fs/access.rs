@@ -3,9 +3,9 @@
 //! The rules are in [`op`](crate::client::op). The checks that are repeated for a kernel's requests
 //! on directory entries are in [`recheck`](super::recheck).
 
-use super::recheck::Entry;
 use super::{Run, Stop};
 use crate::client::op::{Capability, OpError, OpenAccess, OpenHow, Question, Verdict};
+use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 
 pub(super) const SET_UID: u16 = 0o4000;
@@ -17,6 +17,14 @@ pub(super) const SEARCH: u8 = 1;
 
 const GROUP_EXECUTE: u16 = 0o010;
 const ANY_EXECUTE: u16 = 0o111;
+
+/// An inode, and the directory in which the request has found it.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<'i> {
+    pub(super) dir: Ino,
+    pub(super) ino: Ino,
+    pub(super) inode: &'i Inode,
+}
 
 /// Whether the inode's protection lets something be added to it.
 pub(super) fn may_add(inode: &Inode) -> Result<(), OpError> {

@@ -11,9 +11,8 @@
 //!
 //! What this module deliberately doesn't know: what a kernel remembers.
 
-use super::access::{READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
+use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
 use super::read::{Found, attr, value_room};
-use super::recheck::Entry;
 use super::{ROOT, Run, Stop, Wait};
 use crate::client::op::{
     Attr, EntryWriter, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess, OpenHow, Reply,

@@ -27,7 +27,7 @@
 //! * A [`Sighting`]: the inode has not changed since a moment before the kernel's check. Creating,
 //!   moving or removing a name changes the inode that it leads to.
 
-use super::access::{READ, SEARCH, STICKY, WRITE, open_mask};
+use super::access::{Entry, READ, SEARCH, STICKY, WRITE, open_mask};
 use super::{Run, Stop};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::acl::AclKind;
@@ -95,14 +95,6 @@ impl<'m> Evidence<'m> {
 
 fn barrier_index(dir: Ino) -> usize {
     (dir.0 % u64::from(BARRIERS)) as usize
-}
-
-/// An inode, and the directory in which the request has found it.
-#[derive(Clone, Copy)]
-pub(super) struct Entry<'i> {
-    pub(super) dir: Ino,
-    pub(super) ino: Ino,
-    pub(super) inode: &'i Inode,
 }
 
 impl Run<'_, '_, '_, '_> {

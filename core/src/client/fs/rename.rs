@@ -7,10 +7,9 @@
 //!
 //! What this module deliberately doesn't know: anything but names.
 
-use super::access::{SEARCH, WRITE, may_add};
+use super::access::{Entry, SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
 use super::read::Found;
-use super::recheck::Entry;
 use super::{Pair, ROOT, Run, Stop, Walk};
 use crate::client::op::{OpError, RenameMode, Reply};
 use crate::format::Ino;

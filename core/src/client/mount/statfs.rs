@@ -12,7 +12,7 @@ use super::Mount;
 use super::slots::Park;
 use crate::client::op;
 use crate::format::Ino;
-use crate::format::wire::message::{ClientRequest, Statfs};
+use crate::format::wire::message::Statfs;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -132,7 +132,7 @@ impl Mount<'_> {
             }
             known.freed += freed.in_flight_blocks();
         }
-        if self.way.session.request(&ClientRequest::Statfs).is_ok() {
+        if self.request_statfs() {
             self.counters.statfs += 1;
             let statfs = &mut self.statfs;
             (statfs.asked, statfs.is_stale, statfs.deferred_since) = (Some(known), false, None);

@@ -370,6 +370,11 @@ impl<'m> Mount<'m> {
         self.ask_about_orphans(now);
     }
 
+    /// Asks the leader how full the volume is. Returns false if the request cannot be sent now.
+    pub(super) fn request_statfs(&mut self) -> bool {
+        self.way.session.request(&ClientRequest::Statfs).is_ok()
+    }
+
     /// Sends a request, if there is room for it.
     fn ask(&mut self, request: &ClientRequest<'_>) -> bool {
         self.way.session.request(request).is_ok()

@@ -21,8 +21,8 @@ use crate::format::journal::{JOURNAL_BLOCKS_MIN, JOURNAL_RUN_IDS};
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, LIST_MAX, Pool};
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::wire::message::{
-    LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRequest, Payload, PoolPart, PoolPartRecord, PoolParts,
-    ServerAnswer,
+    ClientRequest, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRequest, Payload, PoolPart,
+    PoolPartRecord, PoolParts, ServerAnswer,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, CommitNo, Ino, RunId};
@@ -308,6 +308,19 @@ fn take_journal(
 }
 
 fn emit_loan(number: u64, lent: &[PoolPartRecord], to: &mut Answer) {
-    let lent = PoolParts::new(lent).expect("of our own making");
-    emit(&ServerAnswer::Loan(Loan { number, lent }), to);
+    emit(&loan_answer(number, lent), to);
+}
+
+/// Builds the answer to the loan request with this number.
+pub(in crate::server) fn loan_answer(number: u64, lent: &[PoolPartRecord]) -> ServerAnswer<'_> {
+    let lent = PoolParts::new(lent).expect("the server built this list");
+    ServerAnswer::Loan(Loan { number, lent })
+}
+
+/// Parses the payload of a loan request.
+pub(in crate::server) fn parse_loan_request(payload: &[u8]) -> Result<LoanRequest<'_>, Halt> {
+    let Ok(ClientRequest::Loan(request)) = ClientRequest::parse(Kind::Loan, payload) else {
+        return Err(Halt::Refuse(ErrorCode::Invalid));
+    };
+    Ok(request)
 }
