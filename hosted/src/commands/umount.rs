@@ -78,7 +78,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         Daemon::Hidden if waits => (Vec::new(), sync(dir)),
         Daemon::Hidden | Daemon::Dead => (Vec::new(), Ok(())),
     };
-    detach(dir, options)?;
+    detach(mount, options)?;
     // A forced unmount aborts the connection, which ends all other mounts of it too.
     let remains = |before: &[Mounted], after: io::Result<Vec<Mounted>>| {
         let after = after.unwrap_or_default();
@@ -147,7 +147,8 @@ fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
     ))
 }
 
-fn detach(dir: &Path, options: &Options) -> Result<(), Failure> {
+fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
+    let dir = &mount.path;
     let mut flags = UnmountFlags::NOFOLLOW;
     if options.lazy {
         flags |= UnmountFlags::DETACH;
@@ -157,6 +158,11 @@ fn detach(dir: &Path, options: &Options) -> Result<(), Failure> {
     }
     match unmount(dir, flags) {
         Err(Errno::PERM) => unmount_by_helper(dir, options.lazy),
+        // MNT_FORCE first aborts the connection. The daemon then detaches the mount itself, and
+        // can finish before this call does.
+        Err(Errno::INVAL) if options.force && mounts().is_ok_and(|now| !now.contains(mount)) => {
+            Ok(())
+        }
         // Who uses it gets nothing but errors by now.
         Err(Errno::BUSY) if options.force => {
             match unmount(dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH) {
