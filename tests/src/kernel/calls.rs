@@ -8,7 +8,7 @@
 //!   the answer is the same.
 //! * A path that leads to an inode that has gone is walked once more, from the start, and no
 //!   cached name is used for that.
-//! * [Permissions](super::permissions) are checked where Linux checks them. The file that a CREATE
+//! * Permissions are checked where Linux checks them. The file that a CREATE
 //!   returns counts as new, and is not checked.
 //!
 //! Symlinks inside a path are not followed.
