@@ -779,7 +779,7 @@ fn everything_happens() {
     let mut runner = TestRunner::deterministic();
     let (mut totals, mut lent) = (super::Counters::default(), 0);
     let (mut refused, mut starved, mut waits, mut unwritten) = (0, 0, 0, 0);
-    for _ in 0..80 {
+    for _ in 0..200 {
         let steps = prop::collection::vec(step(), 300..400).new_tree(&mut runner).unwrap();
         let mut world = World::new(250);
         for _ in 0..4 {
