@@ -390,7 +390,7 @@ impl<'m> World<'m> {
         }
     }
 
-    /// Somebody outside has answered a question about the caller.
+    /// The front end has answered a question about the caller.
     pub fn told(&mut self, mount: usize, id: u64, question: Question, verdict: Verdict) {
         if let Some(running) = self.unpark(mount, id) {
             running.caller.verdicts.record(question, verdict);
