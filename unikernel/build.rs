@@ -1,4 +1,4 @@
-//! Gives the image, and nothing else in the workspace, its linker script and link arguments.
+//! The linker script and link arguments of the image. No other workspace member gets them.
 
 use std::env;
 
@@ -11,16 +11,20 @@ fn main() {
         "-nostartfiles",
         "-nostdlib",
         "-static",
-        // Loaded where it is linked; the prebuilt `core` doesn't care where that is.
+        // The image is loaded at its link address. The prebuilt `core` works at any address.
         "-no-pie",
-        "-Wl,--build-id=none",
+        // Identifies the image in its trace.
+        "-Wl,--build-id=sha1",
         "-Wl,-z,noexecstack",
         "-Wl,-z,max-page-size=4096",
-        // Named by the unwinding tables of the prebuilt `core`; nothing unwinds here.
+        // The unwind tables of the prebuilt `core` refer to it. The image never unwinds.
         "-Wl,--defsym=rust_eh_personality=0",
+        "-Wl,-Tdefmt.x",
     ];
     for arg in args {
         println!("cargo:rustc-link-arg-bins={arg}");
     }
     println!("cargo:rustc-link-arg-bins=-Wl,-T{script}");
+    // Compile all levels in. The filter on the command line selects among them.
+    println!("cargo:rustc-env=DEFMT_LOG=trace");
 }

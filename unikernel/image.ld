@@ -1,5 +1,5 @@
-/* Where the image lies in memory: loaded at 1 MiB by QEMU, one segment for each kind of access, each
- * on pages of its own, so that the page tables can give every page no more rights than it needs. */
+/* The image's memory layout. QEMU loads it at 1 MiB. There is one segment for each kind of access,
+ * each on its own pages, so that the page tables can give every page the least permissions. */
 
 ENTRY(pvh_start)
 
@@ -13,7 +13,7 @@ PHDRS
 
 SECTIONS
 {
-  /* Symbols are set inside of sections, so that none is taken for one of the log's. */
+  /* Symbols are defined inside sections, so that none is attributed to the .defmt section. */
   . = 1M;
   .text : ALIGN(4K)
   {
@@ -23,6 +23,7 @@ SECTIONS
   } :text
 
   .note : { rodata_start = .; KEEP(*(.note.pvh)) } :rodata :note
+  .note.gnu.build-id : { build_id_start = .; KEEP(*(.note.gnu.build-id)) build_id_end = .; } :rodata
   .rodata : { *(.rodata .rodata.*) } :rodata
   .got : { *(.got .got.plt) . = ALIGN(4K); rodata_end = .; } :rodata
 

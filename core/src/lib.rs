@@ -39,4 +39,5 @@ pub mod server;
 pub mod store;
 #[cfg(test)]
 mod tests;
+pub mod trace;
 pub mod tune;

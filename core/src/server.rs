@@ -68,6 +68,7 @@ mod run;
 mod table;
 mod term;
 mod timers;
+mod trace;
 mod transfers;
 
 pub use config::{ServerConfig, ServerTiming, StartError};
@@ -93,6 +94,7 @@ use outrider_hal::{Endpoint, Instant, StreamId};
 use request::Scratch;
 use term::Office;
 use timers::Timers;
+use trace::ServerTrace;
 use transfers::Transfers;
 
 /// Actions decided on and not yet given out.
@@ -137,6 +139,7 @@ pub struct Server<'m> {
     /// It is to stop when nobody needs it.
     is_leaving: bool,
     events: Events,
+    trace: ServerTrace<'m>,
     /// Random bytes drawn.
     draws: u64,
     /// When it says so, a loan finds nothing to lend at first.
@@ -200,6 +203,7 @@ impl<'m> Server<'m> {
             is_stopping: false,
             is_leaving: false,
             events: Events::default(),
+            trace: ServerTrace::default(),
             draws: 0,
             chaos: None,
             counters: Counters::default(),
@@ -302,6 +306,7 @@ impl<'m> Server<'m> {
 
 impl<'m> Node<'m> for Server<'m> {
     fn handle(&mut self, now: Instant, event: Event<'m>) {
+        self.trace.tracer.on_input(now, &event);
         match event {
             Event::Completed(done) => self.on_completed(now, done),
             Event::Accepted(stream) => self.on_accepted(now, stream),
@@ -315,6 +320,7 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
+        self.trace_election(now);
         self.step_notices(now);
         self.step_ending(now);
         self.step_sessions(now);
@@ -322,14 +328,16 @@ impl<'m> Node<'m> for Server<'m> {
         let leads = self.is_in_office() && self.voter.may_act(now);
         let more = if leads { self.step_office(now) } else { More::No };
         self.step_notices(now);
-        match self.step_actions(now) {
+        let actions = self.step_actions(now);
+        self.trace_election(now);
+        match actions {
             More::Yes => More::Yes,
             More::No => more,
         }
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front()
+        self.actions.pop_front().inspect(|action| self.trace.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {

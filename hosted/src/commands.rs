@@ -16,6 +16,8 @@ mod ino_path;
 mod items;
 mod journals;
 mod locks;
+mod log_level;
+mod log_options;
 mod metrics;
 mod mkfs;
 mod mount;
@@ -34,7 +36,6 @@ mod size;
 mod stat;
 mod status;
 mod tag;
-mod telling;
 #[cfg(test)]
 mod tests;
 mod tune;
@@ -78,6 +79,7 @@ pub(crate) enum Command {
     Statfs(stat::StatfsOptions),
     Counters(counters::Options),
     Locks(locks::Options),
+    LogLevel(log_level::Options),
     Metrics(metrics::Options),
     WalkInodes(walk_inodes::Options),
     Changes(changes::Options),
@@ -90,7 +92,7 @@ pub(crate) enum Command {
 
 impl Command {
     /// What they are called.
-    pub(crate) const NAMES: [&str; 21] = [
+    pub(crate) const NAMES: [&str; 22] = [
         "mkfs",
         "print",
         "probe",
@@ -106,6 +108,7 @@ impl Command {
         "statfs",
         "counters",
         "locks",
+        "log-level",
         "metrics",
         "walk-inodes",
         "changes",
@@ -145,6 +148,7 @@ impl Command {
             Command::Fenced(options) => Some(&mut options.path),
             Command::Status(options) => Some(&mut options.path),
             Command::Df(options) => Some(&mut options.path),
+            Command::LogLevel(options) => Some(&mut options.path),
             Command::Metrics(options) => Some(&mut options.path),
             Command::Umount(_)
             | Command::Stat(_)
@@ -186,6 +190,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Statfs(options) => stat::statfs(&options).map(|()| 0),
         Command::Counters(options) => counters::run(&options).map(|()| 0),
         Command::Locks(options) => locks::run(&options).map(|()| 0),
+        Command::LogLevel(options) => log_level::run(&options).map(|()| 0),
         Command::Metrics(options) => metrics::run(&options).map(|()| 0),
         Command::WalkInodes(options) => walk_inodes::run(&options).map(|()| 0),
         Command::Changes(options) => changes::run(&options).map(|()| 0),

@@ -16,6 +16,7 @@ pub mod fuse;
 pub mod host;
 pub mod last_word;
 pub mod late_writes;
+pub mod log;
 pub mod memory;
 pub mod mount;
 pub mod mounts;

@@ -14,19 +14,20 @@ mod commands;
 use clap::Parser;
 use clap::error::ErrorKind;
 use commands::{Command, Failure, Program, USAGE, report};
-use outrider_hosted::report::{Level, tell_as_told, tell_at};
+use outrider_hosted::log;
 use outrider_hosted::text::plain;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    tell_as_told();
+    log::init();
     let words: Vec<OsString> = std::env::args_os().collect();
     let status = match called(&words) {
         Some(name) if is_helper(name, "mount") => to_mount(run(words)),
         Some(_) | None => run(words),
     };
+    log::flush();
     ExitCode::from(status)
 }
 
@@ -41,7 +42,8 @@ fn run(words: Vec<OsString>) -> u8 {
         Err(error) => return refuse(&error, &words),
     };
     done.unwrap_or_else(|Failure { status, what }| {
-        tell_at(Level::Error, &what);
+        log::flush();
+        log::error(&what);
         status
     })
 }

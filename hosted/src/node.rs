@@ -36,10 +36,12 @@
 
 use crate::clock::BootClock;
 use crate::disk::FileDevice;
+use crate::log::Forwarder;
 use crate::net::TcpNetwork;
 use crate::wait::{Bell, wait};
 use outrider_core::node::Node;
 use outrider_core::pump::{Pump, Wake};
+use outrider_core::trace::Traced;
 use outrider_hal::{Clock, Instant};
 use std::io;
 use std::os::fd::AsFd;
@@ -83,6 +85,14 @@ struct Shared<N> {
 struct Driven<N> {
     pump: HostedPump<N>,
     turns_by: TurnsBy,
+    forwarder: Forwarder,
+}
+
+impl<N: Node<'static> + Traced<'static>> Driven<N> {
+    /// Queues the node's debug events for the log.
+    fn forward_trace(&mut self) {
+        self.forwarder.forward(self.pump.node_mut());
+    }
 }
 
 /// When the pump thread's next turn begins at the latest, if nothing wakes it. The order is that of
@@ -129,13 +139,14 @@ impl<N> Clone for Handle<N> {
     }
 }
 
-impl<N: Node<'static>> Handle<N> {
+impl<N: Node<'static> + Traced<'static>> Handle<N> {
     /// Calls into the node, with the time, and sees to it that a turn follows. Short: the node
     /// stands still meanwhile.
     pub fn with<R>(&self, act: impl FnOnce(&mut N, Instant) -> R) -> R {
         let mut driven = self.0.lock();
         let now = driven.pump.clock_mut().now();
         let result = act(driven.pump.node_mut(), now);
+        driven.forward_trace();
         drop(driven);
         self.0.bell.ring();
         result
@@ -150,6 +161,7 @@ impl<N: Node<'static>> Handle<N> {
         let result = act(driven.pump.node_mut(), now);
         let wanted = TurnsBy::from(driven.pump.follow_up(STEPS, see));
         driven.pump.device_mut().start();
+        driven.forward_trace();
         let rings = wanted < driven.turns_by;
         driven.turns_by = driven.turns_by.min(wanted);
         drop(driven);
@@ -172,14 +184,16 @@ pub struct Runner<N> {
     thread: JoinHandle<io::Result<()>>,
 }
 
-impl<N: Node<'static> + Send + 'static> Runner<N> {
+impl<N: Node<'static> + Traced<'static> + Send + 'static> Runner<N> {
     /// Starts to drive a node. The bell is the one its device rings.
     ///
     /// # Errors
     ///
     /// If there is no thread to be had.
     pub fn start(pump: HostedPump<N>, bell: Bell, owner: impl Owner<N>) -> io::Result<Runner<N>> {
-        let driven = Mutex::new(Driven { pump, turns_by: TurnsBy::Now });
+        let mut driven = Driven { pump, turns_by: TurnsBy::Now, forwarder: Forwarder::default() };
+        driven.forward_trace();
+        let driven = Mutex::new(driven);
         let shared = Arc::new(Shared { queue: Mutex::new(()), driven, bell });
         let handle = Handle(Arc::clone(&shared));
         let thread = std::thread::Builder::new()
@@ -215,12 +229,14 @@ struct Turns<N, O> {
     ended: bool,
 }
 
-impl<N: Node<'static>, O: Owner<N>> Turns<N, O> {
+impl<N: Node<'static> + Traced<'static>, O: Owner<N>> Turns<N, O> {
     /// Turns the pump, and says when it must be turned again.
-    fn turn(owner: &mut O, pump: &mut HostedPump<N>) -> Option<TurnsBy> {
-        let wake = TurnsBy::from(pump.turn());
-        let now = pump.clock_mut().now();
-        match owner.collect(now, pump.node_mut()) {
+    fn turn(owner: &mut O, driven: &mut Driven<N>) -> Option<TurnsBy> {
+        let wake = TurnsBy::from(driven.pump.turn());
+        let now = driven.pump.clock_mut().now();
+        let next = owner.collect(now, driven.pump.node_mut());
+        driven.forward_trace();
+        match next {
             Next::End => None,
             Next::Again => Some(TurnsBy::Now),
             Next::Sleep => Some(wake),
@@ -235,7 +251,7 @@ impl<N: Node<'static>, O: Owner<N>> Turns<N, O> {
         }
         let mut driven = self.shared.lock();
         driven.pump.network_mut().refresh()?;
-        let turns_by = Self::turn(&mut self.owner, &mut driven.pump);
+        let turns_by = Self::turn(&mut self.owner, &mut driven);
         self.ended = turns_by.is_none();
         let Some(turns_by) = turns_by else { return Ok(None) };
         driven.pump.device_mut().start_and_await();
@@ -252,7 +268,7 @@ impl<N: Node<'static>, O: Owner<N>> Turns<N, O> {
                 break;
             }
             let mut driven = self.shared.lock();
-            let wanted = Self::turn(&mut self.owner, &mut driven.pump);
+            let wanted = Self::turn(&mut self.owner, &mut driven);
             self.ended = wanted.is_none();
             let Some(wanted) = wanted else { break };
             driven.pump.device_mut().start();
@@ -271,7 +287,7 @@ impl<N: Node<'static>, O: Owner<N>> Turns<N, O> {
 /// were sent.
 const STAND_IN_TURNS: u32 = 2;
 
-fn drive<N: Node<'static> + Send + 'static>(
+fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
     shared: &Arc<Shared<N>>,
     owner: impl Owner<N>,
 ) -> io::Result<()> {
@@ -315,6 +331,7 @@ mod tests {
     use outrider_core::arena::Arena;
     use outrider_core::node::{Action, Event, More, Node};
     use outrider_core::pump::{Pump, PumpLimits};
+    use outrider_core::trace::{Filter, Traced, Tracer};
     use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Instant, StreamId, Tag};
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
@@ -327,6 +344,17 @@ mod tests {
         woke: bool,
         reads: Option<&'static mut Block>,
         read: bool,
+        tracer: Tracer<'static>,
+    }
+
+    impl Traced<'static> for Sleeper {
+        fn tracer(&mut self) -> &mut Tracer<'static> {
+            &mut self.tracer
+        }
+
+        fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
+            self.tracer.set_filter(now, filter);
+        }
     }
 
     impl Node<'static> for Sleeper {

@@ -52,8 +52,19 @@ const ON_CLIENTS: &[&str] = &["format", "roster"];
 const ON_BLOCKS: &[&str] = &["format", "block"];
 const ON_TREES: &[&str] = &["format", "block", "btree"];
 const ON_LOGS: &[&str] = &["format", "block", "btree", "alloc", "lsm"];
-const ON_ALL: &[&str] =
-    &["format", "block", "btree", "alloc", "lsm", "store", "net", "quorum", "lock", "file_locks"];
+const ON_ALL: &[&str] = &[
+    "format",
+    "block",
+    "btree",
+    "alloc",
+    "lsm",
+    "store",
+    "net",
+    "quorum",
+    "lock",
+    "file_locks",
+    "trace",
+];
 
 /// The other modules of core, and which each may use besides [`BASE`].
 const MODULES: &[(&str, &[&str])] = &[
@@ -64,6 +75,7 @@ const MODULES: &[(&str, &[&str])] = &[
     ("quorum", FORMATS),
     ("lock", ON_CLIENTS),
     ("file_locks", FORMATS),
+    ("trace", &["format", "net", "lock"]),
     ("btree", ON_BLOCKS),
     ("alloc", ON_TREES),
     ("lsm", ON_TREES),

@@ -20,6 +20,7 @@ mod cluster;
 mod conclusions;
 mod copies;
 mod dead_mount;
+mod debug_log;
 mod feeds;
 mod fencing;
 mod file_locks;

@@ -10,6 +10,7 @@ mod corruption;
 mod crash;
 mod crash_volume;
 mod crowd;
+mod debug_trace;
 mod disk;
 mod documents;
 mod feed_stability;

@@ -1,16 +1,15 @@
-//! What the self-test looks at that no node can see: the processor's side of the machine.
+//! The parts of the self-test that a node cannot run: CPU-level checks and fault injection.
 
-use crate::Platform;
 use crate::machine::exit::refuse;
 use crate::machine::serial::say;
+use crate::platform::Platform;
 use core::arch::asm;
 use core::hint::black_box;
 use core::time::Duration;
 use outrider_hal::{Clock, Entropy};
 use outrider_unikernel::options::Fault;
 
-/// Checks the memory functions, the clock and the entropy source; refuses to go on when one is
-/// wrong.
+/// Checks the memory functions, the clock and the entropy source. Exits if one of them fails.
 pub(crate) fn accept_machine(platform: &mut Platform) {
     if !memory_functions_work() {
         refuse!("selftest failed: memory functions");
@@ -23,14 +22,14 @@ pub(crate) fn accept_machine(platform: &mut Platform) {
         platform.entropy.fill(sample);
     }
     let ones: u32 = bytes.as_flattened().iter().map(|byte| byte.count_ones()).sum();
-    // 512 fair bits lie outside of this once in 10^15 runs.
+    // The count of 512 fair bits is outside this range once in 10^15 runs.
     if bytes[0] == bytes[1] || !(165..=347).contains(&ones) {
         refuse!("selftest failed: entropy");
     }
     say!("selftest: memory functions, clock and entropy are fine");
 }
 
-/// Time does not go backwards, and passes as fast as the timer says.
+/// Time is monotonic and advances at a plausible rate.
 fn clock_works(clock: &mut impl Clock) -> bool {
     let start = clock.now();
     let mut last = start;
@@ -44,7 +43,8 @@ fn clock_works(clock: &mut impl Clock) -> bool {
     last > start && last.since(start) < Duration::from_secs(2)
 }
 
-/// All lengths and overlaps that take another path through the assembly, against plain loops.
+/// Compares the assembly routines with plain loops, for each length and overlap that takes a
+/// different path.
 fn memory_functions_work() -> bool {
     const BYTES: usize = 160;
     let source: [u8; BYTES] = core::array::from_fn(|index| (index * 7 + 3) as u8);
@@ -83,18 +83,18 @@ fn memory_functions_work() -> bool {
     true
 }
 
-/// Commits the planted fault. Whatever comes back from it means that a guard is missing.
-pub(crate) fn commit(fault: Fault) -> ! {
-    say!("selftest: now committing {fault:?}");
+/// Causes the fault. If execution continues, a protection is missing.
+pub(crate) fn inject(fault: Fault) -> ! {
+    say!("selftest: injecting {fault:?}");
     match fault {
-        Fault::Panic => panic!("a panic was asked for"),
+        Fault::Panic => panic!("injected panic"),
         Fault::WriteText => {
-            let text = commit as *const () as *mut u8;
+            let text = inject as *const () as *mut u8;
             // SAFETY: none; the page tables must stop it.
             unsafe { text.write_volatile(text.read_volatile()) };
         }
         Fault::ExecuteData => {
-            // A `ret`, which would come back here.
+            // A `ret` instruction, which would return here.
             let data = black_box([0xc3u8; 16]);
             // SAFETY: none; the page tables must stop it.
             unsafe { asm!("call {}", in(reg) data.as_ptr(), clobber_abi("sysv64")) };
@@ -112,12 +112,12 @@ pub(crate) fn commit(fault: Fault) -> ! {
                 asm!("xor edx, edx", "div {0:e}", in(reg) 0u32, out("eax") _, out("edx") _);
             }
         }
-        Fault::DoubleFault => crate::machine::traps::commit_double_fault(),
+        Fault::DoubleFault => crate::machine::traps::inject_double_fault(),
     }
-    refuse!("selftest failed: nothing stopped {fault:?}")
+    refuse!("selftest failed: {fault:?} was not caught")
 }
 
-/// Uses up the stack.
+/// Overflows the stack.
 fn recurse(depth: u64) -> u64 {
     let frame = black_box([depth; 64]);
     if depth == 0 { frame[0] } else { recurse(depth - 1) + black_box(frame)[1] }

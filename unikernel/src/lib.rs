@@ -1,9 +1,9 @@
-//! The parts of the bare-metal server that need no hardware, and so can be tested anywhere: the
-//! command line, time, the memory map, and the TCP stack.
+//! The hardware-independent parts of the bare-metal server, which are tested on the build host: the
+//! command line, time, the memory map, the TCP stack and the trace ring.
 //!
 //! # Architecture invariants
 //!
-//! * No file-system logic, here or in the image: a node is driven, never looked into.
+//! * No file-system logic, here or in the image: it drives a node through its public interface.
 //! * No allocation.
 #![no_std]
 
@@ -12,3 +12,4 @@ pub mod options;
 pub mod pvh;
 pub mod selftest;
 pub mod time;
+pub mod trace_ring;

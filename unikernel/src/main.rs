@@ -1,23 +1,25 @@
-//! The bare-metal server: one image that QEMU boots (PVH, x86-64), and nothing beside it.
+//! The bare-metal server: a single image that QEMU boots (PVH, x86-64), without an operating
+//! system.
 //!
 //! ```text
-//! boot.s -> boot() -> page tables, interrupts, devices, entropy, clock -> a node, pumped for ever
+//! boot.s -> boot() -> page tables, interrupts, devices, entropy, clock -> a node, event loop
 //! ```
 //!
 //! # Invariants
 //!
-//! * One processor, one stack, no preemption: interrupts are enabled only while the processor
-//!   halts, and all they do is to end that.
-//! * No allocation: a node lives in one region, what the image and the page tables leave of memory.
-//! * Whatever is missing or wrong at the start is said in one line of plain text, and the machine
-//!   exits with a failure.
+//! * One CPU, one stack, no preemption. Interrupts are enabled only while the CPU is halted, and
+//!   their only effect is to end the halt.
+//! * No allocation. The node lives in one region: the memory left by the image and the page tables.
+//! * A startup error is reported in one line of text, and the machine exits with a failure.
 #![no_std]
 #![no_main]
 #![allow(unsafe_code)]
 
 mod acceptance;
+mod event_loop;
 mod machine;
-mod run;
+mod platform;
+mod run_selftest;
 mod serve;
 mod virtio;
 
@@ -27,12 +29,13 @@ use crate::machine::exit::refuse;
 use crate::machine::log::{info, warning};
 use crate::machine::serial::say;
 use crate::machine::traps::{Hardware, MAIN_STACK_END, STACKS};
-use crate::machine::{interrupts, paging, power, serial, traps};
+use crate::machine::{interrupts, paging, power, serial, trace, traps};
+use crate::platform::Platform;
 use crate::virtio::Devices;
 use core::arch::global_asm;
 use core::cell::UnsafeCell;
 use core::mem::MaybeUninit;
-use outrider_unikernel::options::Options;
+use outrider_unikernel::options::{Mode, Options};
 use outrider_unikernel::pvh::{self, Area, COMMAND_LINE_MAX, MapEntry, StartInfo};
 
 global_asm!(
@@ -46,18 +49,9 @@ global_asm!(
 );
 global_asm!(include_str!("machine/memory.s"), options(att_syntax));
 
-/// What the machine has, once it is set up.
-struct Platform {
-    options: Options,
-    clock: MachineClock,
-    entropy: Source,
-    devices: Devices,
-    region: &'static mut [MaybeUninit<u8>],
-}
-
 /// Called by the boot code on the main stack, with interrupts off and everything mapped.
 extern "sysv64" fn boot(start_info: u64) -> ! {
-    serial::init();
+    serial::CONSOLE.init();
     say!("outrider: unikernel {}", env!("CARGO_PKG_VERSION"));
     traps::init();
     let image = paging::image();
@@ -73,34 +67,42 @@ extern "sysv64" fn boot(start_info: u64) -> ! {
         Ok(options) => options,
         Err(error) => refuse!("{error}"),
     };
+    trace::set_filter(options.trace_filter());
+    if options.trace_stream.is_some() && !trace::start_stream() {
+        refuse!("trace_stream needs a second serial port (COM2), and this machine has none");
+    }
     let mut devices = Devices::find();
     if devices.unused > 0 {
-        warning!("{} virtio devices that nothing here uses", devices.unused);
+        warning!("ignoring {} virtio devices", devices.unused);
     }
     power::init(devices.has_pci);
     let Some(entropy) = Source::find(devices.entropy.take()) else {
         refuse!(
-            "no entropy: the processor has no RDSEED or RDRAND that works, nor is there a \
-                 virtio-rng device"
+            "no entropy: the CPU has no working RDSEED or RDRAND, and there is no virtio-rng device"
         );
     };
     info!("entropy: {}", entropy.name());
     let Some(clock) = measurement.and_then(MachineClock::new) else {
-        refuse!("no clock: neither CPUID nor an interval timer tells the counter's rate");
+        refuse!("no clock: neither CPUID nor the PIT gives the TSC frequency");
     };
     if !clock.has_rtc() {
-        warning!("clock: no real-time clock; time that the machine stands still is not seen");
+        warning!("clock: no real-time clock; pauses of the machine cannot be detected");
     }
     let region = region(&areas, image.whole);
-    run::run(Platform { options, clock, entropy, devices, region })
+    let platform = Platform { options, clock, entropy, devices, region };
+    match platform.options.mode {
+        Mode::Fault(fault) => acceptance::inject(fault),
+        Mode::Server(slot) => serve::run(platform, slot),
+        Mode::SelfTest => run_selftest::run(platform),
+    }
 }
 
-/// Copies what the start info says: the command line, and the memory that may be used.
+/// Copies the command line and the usable memory areas out of the PVH start info.
 fn read_start_info(
     start_info: u64,
     image: Area,
 ) -> (&'static str, heapless::Vec<Area, { pvh::AREAS_MAX }>) {
-    // SAFETY: the boot protocol says where the structure is, and the first page tables map it.
+    // SAFETY: the boot protocol gives the structure's address, and the boot page tables map it.
     let info = unsafe { (start_info as *const StartInfo).read_unaligned() };
     if info.magic != pvh::MAGIC || info.version == 0 {
         refuse!("not started through PVH with a memory map");
@@ -115,20 +117,20 @@ fn read_start_info(
     }
     match pvh::usable(&map, image) {
         Some(areas) => (line, areas),
-        None => refuse!("the memory map makes no sense"),
+        None => refuse!("the memory map is invalid"),
     }
 }
 
-/// Copies the text at `addr`, which ends with a 0.
+/// Copies the NUL-terminated string at `addr`.
 fn read_command_line(addr: u64) -> &'static str {
     static COMMAND_LINE: Hardware<[u8; COMMAND_LINE_MAX]> =
         Hardware(UnsafeCell::new([0; COMMAND_LINE_MAX]));
     if addr == 0 {
         return "";
     }
-    // SAFETY: called once, so nobody else has the buffer.
+    // SAFETY: called once, so this is the only reference to the buffer.
     let line = unsafe { &mut *COMMAND_LINE.0.get() };
-    // SAFETY: the text is mapped like the structure that names it, and ends with a 0.
+    // SAFETY: the string is mapped like the start info, and is NUL-terminated.
     let text = (0..).map(|index| unsafe { (addr as *const u8).add(index).read() });
     let mut len = 0;
     for byte in text.take_while(|&byte| byte != 0) {
@@ -144,7 +146,7 @@ fn read_command_line(addr: u64) -> &'static str {
     }
 }
 
-/// The region a node lives in: the largest area that is left.
+/// The node's memory region: the largest remaining area.
 fn region(areas: &[Area], image: Area) -> &'static mut [MaybeUninit<u8>] {
     let largest = areas.iter().max_by_key(|area| area.bytes());
     let area = largest.expect("the area of the image is among them");
@@ -155,7 +157,7 @@ fn region(areas: &[Area], image: Area) -> &'static mut [MaybeUninit<u8>] {
         area.bytes() / 1024,
         left / 1024
     );
-    // SAFETY: the area is mapped, aligned to a page, used by nobody, and given away once.
+    // SAFETY: the area is mapped, page-aligned and unused, and is handed out once.
     unsafe {
         core::slice::from_raw_parts_mut(area.start as *mut MaybeUninit<u8>, area.bytes() as usize)
     }

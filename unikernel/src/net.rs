@@ -14,15 +14,13 @@
 //!
 //! # Invariants
 //!
-//! * One slot, one socket, one pair of buffers: all carved at the start ([`NetLimits`]).
-//! * Connections from outside never use up the slots kept for connections that we make.
-//! * While a slot for it is left, somebody listens. A half-open connection gives its slot up after
-//!   [`NetLimits::half_open`], at once when all of the backlog is half-open and it is older than
-//!   [`NetLimits::half_open_least`]: a scan or a flood slows others down, and starves nobody.
-//! * A stream's name is never used again.
+//! * Each slot has one socket and one pair of buffers, all carved at startup ([`NetLimits`]).
+//! * Inbound connections never use the slots reserved for outbound ones.
+//! * A socket listens as long as an inbound slot is free. A half-open connection loses its slot
+//!   after [`NetLimits::half_open`], or after [`NetLimits::half_open_least`] if the whole backlog
+//!   is half-open. So a port scan or SYN flood delays other peers but does not starve them.
+//! * A stream id is never reused.
 //! * One call of [`Stack::poll`] does a bounded amount of work.
-//!
-//! What this module deliberately doesn't know: the network card, and who drives the loop.
 
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -41,22 +39,22 @@ use smoltcp::wire::{
 
 use crate::options::Options;
 
-/// How much a node's network may hold, and how long it waits.
+/// Capacities and timeouts of the TCP stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NetLimits {
-    /// Connections from outside: half-open, waiting to be accepted, and open.
+    /// Inbound connections: half-open, waiting to be accepted, and open.
     pub accepted: u32,
-    /// Connections that we make.
+    /// Outbound connections.
     pub connected: u32,
     /// Slots that listen or are half-open at a time; part of `accepted`.
     pub backlog: u32,
-    /// Closed connections that may still be sending; the oldest is cut off when a slot is needed.
+    /// Closed connections that may still be sending. The oldest is aborted when a slot is needed.
     pub lingering: u32,
     /// Bytes received that may wait to be read, for each connection.
     pub receive_bytes: u32,
     /// Bytes written that may wait to be acknowledged, for each connection.
     pub send_bytes: u32,
-    /// Frames that one poll looks at.
+    /// Frames processed in one poll.
     pub frames_per_poll: u32,
     /// Time for a peer to complete its handshake.
     pub half_open: Duration,
@@ -69,8 +67,8 @@ pub struct NetLimits {
 }
 
 impl NetLimits {
-    /// Limits for a cluster of 16 hosts and some to spare: at most one connection per mount, one to
-    /// each voter, twice over, because a peer that comes back is here before its ghost has gone.
+    /// Limits for a cluster of 16 hosts, with headroom: one connection for each mount and one to
+    /// each server, doubled because a peer can reconnect before its old connection has timed out.
     pub const DEFAULT: NetLimits = NetLimits {
         accepted: 40,
         connected: 16,
@@ -92,22 +90,22 @@ impl NetLimits {
         NetLimits { accepted: connections + backlog, connected: 1, ..NetLimits::DEFAULT }
     }
 
-    /// Slots in all: one line for each holder.
+    /// The total number of slots.
     #[must_use]
     pub fn slots(&self) -> u32 {
-        self.accepted       // from outside
-            + self.connected // ours
-            + self.lingering // nobody's any more
+        self.accepted       // inbound
+            + self.connected // outbound
+            + self.lingering // closed, still sending
     }
 
     /// Whether a node can run with these limits.
     #[must_use]
     pub fn validate(&self) -> bool {
-        // A stream's name has 16 bits for its slot.
+        // A stream id has 16 bits for its slot.
         self.slots() <= 1 << 16
-            // Without a listener nobody is let in, without a slot for us we can't get out.
+            // Inbound connections need a listener, and outbound ones a slot.
             && self.backlog > 0 && self.backlog <= self.accepted && self.connected > 0
-            // A buffer takes a segment at least; smoltcp scales windows up to 1 GiB.
+            // A buffer holds at least one segment. smoltcp scales windows up to 1 GiB.
             && (2048..=1 << 30).contains(&self.receive_bytes)
             && (2048..=1 << 30).contains(&self.send_bytes)
             && self.frames_per_poll > 0
@@ -128,7 +126,7 @@ enum Slot {
 
 /// How many slots of each kind there are.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Census {
+pub struct SlotCounts {
     /// Listening.
     pub listening: u32,
     /// Handshake not complete.
@@ -137,7 +135,7 @@ pub struct Census {
     pub waiting: u32,
     /// Accepted and open.
     pub accepted: u32,
-    /// Made by us.
+    /// Outbound.
     pub connected: u32,
     /// Closed, still sending.
     pub lingering: u32,
@@ -230,8 +228,8 @@ impl<'m, D: Device> Stack<'m, D> {
         &mut self.device
     }
 
-    /// Receives and sends what can be, up to a bound. `true` when the bound was reached first:
-    /// there may be more to do at once.
+    /// Receives and sends a bounded number of frames. Returns `true` if the bound was reached, so
+    /// that more work may be ready.
     pub fn poll(&mut self, now: Instant) -> bool {
         self.now = self.now.max(now);
         let stamp = stamp(self.now);
@@ -267,7 +265,7 @@ impl<'m, D: Device> Stack<'m, D> {
         true
     }
 
-    /// When [`poll`](Self::poll) has something to do although nothing arrives.
+    /// The time at which [`poll`](Self::poll) has work even if nothing arrives.
     pub fn poll_timeout(&mut self) -> Option<Instant> {
         let smoltcp = self
             .interface
@@ -281,32 +279,33 @@ impl<'m, D: Device> Stack<'m, D> {
         smoltcp.into_iter().chain(slots).min()
     }
 
-    /// What the slots are used for now.
+    /// The number of slots in each state.
     #[must_use]
-    pub fn census(&self) -> Census {
-        let mut census = Census::default();
+    pub fn slot_counts(&self) -> SlotCounts {
+        let mut counts = SlotCounts::default();
         for slot in self.slots.iter() {
             match slot {
                 Slot::Free => {}
-                Slot::Listening => census.listening += 1,
-                Slot::HalfOpen { .. } => census.half_open += 1,
-                Slot::Waiting { .. } => census.waiting += 1,
-                Slot::Open { ours: false, .. } => census.accepted += 1,
-                Slot::Open { ours: true, .. } => census.connected += 1,
-                Slot::Lingering { .. } => census.lingering += 1,
+                Slot::Listening => counts.listening += 1,
+                Slot::HalfOpen { .. } => counts.half_open += 1,
+                Slot::Waiting { .. } => counts.waiting += 1,
+                Slot::Open { ours: false, .. } => counts.accepted += 1,
+                Slot::Open { ours: true, .. } => counts.connected += 1,
+                Slot::Lingering { .. } => counts.lingering += 1,
             }
         }
-        census
+        counts
     }
 
     fn socket(&mut self, index: usize) -> &mut Socket<'m> {
         self.sockets.get_mut(self.handles[index])
     }
 
-    /// Follows the sockets' states, ends what is overdue, and sees to it that somebody listens.
+    /// Updates the slots from their sockets' states, ends overdue connections, and refills the
+    /// backlog.
     fn review(&mut self) {
         for index in 0..self.slots.len() {
-            // Nearly all are, most of the time.
+            // Most slots are free most of the time.
             if self.slots[index] == Slot::Free {
                 continue;
             }
@@ -320,7 +319,7 @@ impl<'m, D: Device> Stack<'m, D> {
         self.keep_listening();
     }
 
-    /// What becomes of a slot whose socket is in this state.
+    /// The next state of a slot whose socket is in this state.
     fn followed(&mut self, slot: Slot, state: State) -> Slot {
         let overdue = |since: Instant, after: Duration| self.now >= since.plus(after);
         match slot {
@@ -356,11 +355,11 @@ impl<'m, D: Device> Stack<'m, D> {
         let Some(at) = self.listen_at else {
             return;
         };
-        let census = self.census();
-        let outside = census.listening + census.half_open + census.waiting + census.accepted;
+        let counts = self.slot_counts();
+        let outside = counts.listening + counts.half_open + counts.waiting + counts.accepted;
         let mut room = self.limits.accepted.saturating_sub(outside);
-        let mut backlog = self.limits.backlog.saturating_sub(census.listening + census.half_open);
-        if census.listening == 0 && (room == 0 || backlog == 0) {
+        let mut backlog = self.limits.backlog.saturating_sub(counts.listening + counts.half_open);
+        if counts.listening == 0 && (room == 0 || backlog == 0) {
             let freed = u32::from(self.drop_oldest_half_open());
             room += freed;
             backlog += freed;
@@ -369,7 +368,7 @@ impl<'m, D: Device> Stack<'m, D> {
             let Some(index) = self.free_slot() else {
                 return;
             };
-            // A socket that has been cut off sends its RST before it is used again.
+            // An aborted socket sends its RST before it is reused.
             if self.socket(index).listen(at).is_err() {
                 return;
             }
@@ -399,8 +398,8 @@ impl<'m, D: Device> Stack<'m, D> {
         true
     }
 
-    /// A slot to use, if need be that of the connection that has been lingering longest. A socket
-    /// that still has to tell its peer about its end is taken last.
+    /// A free slot, or else that of the oldest lingering connection. Among free slots, one whose
+    /// socket still has to send its RST is taken last.
     fn free_slot(&mut self) -> Option<usize> {
         let quiet = (0..self.slots.len()).find(|&index| {
             self.slots[index] == Slot::Free && self.socket(index).remote_endpoint().is_none()
@@ -500,7 +499,7 @@ impl<D: Device> Network for Stack<'static, D> {
     }
 
     fn connect(&mut self, to: Endpoint) -> Result<StreamId, NetError> {
-        if self.census().connected >= self.limits.connected {
+        if self.slot_counts().connected >= self.limits.connected {
             return Err(NetError::TooMany);
         }
         let to = socket_endpoint(to);
@@ -521,7 +520,7 @@ impl<D: Device> Network for Stack<'static, D> {
         Some(TcpStream::ref_cast_mut(self.sockets.get_mut(self.handles[index])))
     }
 
-    /// What has been written is still sent, for at most [`NetLimits::linger`].
+    /// Data already written is still sent, for at most [`NetLimits::linger`].
     fn close(&mut self, id: StreamId) {
         if let Some(index) = self.index_of(id) {
             self.socket(index).close();
@@ -587,7 +586,7 @@ impl Write for TcpStream {
         self.0.send_slice(bytes).map_err(|_| NetError::Closed)
     }
 
-    /// Does nothing: what was written is sent without being asked for.
+    /// Does nothing: written data is sent without a flush.
     fn flush(&mut self) -> Result<(), NetError> {
         Ok(())
     }
@@ -599,7 +598,7 @@ fn set_addresses(interface: &mut Interface, options: &Options, mac: [u8; 6]) -> 
         let own = options.addresses.iter();
         let own = own.map(|own| IpCidr::new(IpAddress::from(own.addr), own.prefix));
         let has_v6 = options.addresses.iter().any(|own| own.addr.is_ipv6());
-        // Neighbours are asked from a link-local address (RFC 4861, 4.3).
+        // Neighbour solicitations need a link-local source address (RFC 4861, 4.3).
         let link_local = has_v6.then(|| IpCidr::new(IpAddress::from(link_local(mac)), 64));
         for addr in own.chain(link_local) {
             full |= addrs.push(addr).is_err();

@@ -1,44 +1,46 @@
-//! What the operator asks for: the kernel command line (`-append`), parsed strictly.
+//! The kernel command line (`-append`), parsed strictly.
 //!
 //! ```text
 //! ip=ADDR/PREFIX      an address of this node; up to three
-//! gw=ADDR             the default gateway of its family; one of each
+//! gw=ADDR             the default gateway; one for each address family
 //! disk=flush|writethrough
 //!                     what makes a write durable: the disk's FLUSH (default), or the write itself,
 //!                     on a disk without a volatile cache
-//! slot=NR             serve the volume on the disk, as its voter of this slot
-//! listen=PORT         server: listen at this port of every own address, and not at the address
-//!                     that the volume gives the voter; for when connections to that are forwarded
-//! host=ID             server: the host it runs on, 32 hexadecimal digits. Whoever starts the
-//!                     image promises that no other voter of this slot ran under this id when it
-//!                     was started; the slot of a server that was killed is then free at once.
-//!                     Without it the id is random, and such a slot is never free by itself
-//! boot=ID             server: the boot of that host, as long. With it the promise is that no other
-//!                     voter of this slot runs in that boot: one that was killed in it is followed
-//!                     at once, without a watch
-//! alone               server: the promise that no other voter of this slot runs anywhere, because
-//!                     it would need the lock that whoever starts the image holds
-//! fenced=ID|any       server: an operator's word that the last user of the slot, the incarnation
-//!                     of this id, or whoever it was, is gone for good
-//! selftest[=NAME]     run the acceptance test, or one planted fault: panic, wx, nx, null, stack,
+//! slot=NR             serve the volume on the disk, in this quorum slot
+//! listen=PORT         server: listen at this port on all addresses instead of the slot's address
+//!                     in the volume; for when connections to that address are forwarded
+//! host=ID             server: the id of the host, 32 hexadecimal digits. The launcher guarantees
+//!                     that no other server of this slot was running under this id at launch, so
+//!                     the slot of a killed server is free at once. Without it the id is random,
+//!                     and such a slot needs fenced=
+//! boot=ID             server: the boot id of that host, in the same form. The launcher guarantees
+//!                     that no other server of this slot runs in that boot, so one that was killed
+//!                     in it is replaced at once, without watching the slot first
+//! alone               server: the launcher guarantees that no other server of this slot runs
+//!                     anywhere, because it holds a lock that any other would need
+//! fenced=ID|any       server: the operator confirms that the slot's previous server, with this
+//!                     incarnation id or any, is fenced
+//! trace=FILTER        what goes into the trace ring; applied on top of the default, debug
+//! trace_stream        also send the trace to the second serial port
+//! selftest[=NAME]     run the acceptance test, or inject one fault: panic, wx, nx, null, stack,
 //!                     divide, double
 //! echo=PORT           selftest: serve one TCP echo connection at this port
 //! connect=ADDR:PORT   selftest: connect there, send, expect an echo
-//! linger=SECONDS      selftest: idle this long before the end
+//! linger=SECONDS      selftest: idle this long before exiting
 //! ```
 //!
-//! * A word that is unknown, malformed, doubled or useless is an error: a typo must not start a
-//!   server with defaults.
-//! * `virtio_mmio.device=...` is appended by QEMU's microvm, and ignored: devices are found by
-//!   looking.
+//! * An unknown, malformed, repeated or inapplicable option is an error, so that a typo does not
+//!   start a server with defaults.
+//! * QEMU's microvm appends `virtio_mmio.device=...`. It is ignored, since devices are probed.
 
 use core::fmt;
 use core::net::{IpAddr, SocketAddr};
 use heapless::Vec;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::quorum::{Exclusion, Vouched};
+use outrider_core::trace::{Directives, Filter, Level};
 
-/// Most addresses a node can have.
+/// The maximum number of addresses.
 pub const ADDRESSES_MAX: usize = 3;
 
 /// An address with the length of its network's prefix.
@@ -50,7 +52,7 @@ pub struct Prefixed {
     pub prefix: u8,
 }
 
-/// A fault that the self-test causes on request. The image must die of it, loudly.
+/// A fault that the self-test injects. The image must report it and exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// A panic.
@@ -65,14 +67,14 @@ pub enum Fault {
     Stack,
     /// Divide by zero.
     Divide,
-    /// Fault with the stack pointer nowhere.
+    /// Cause a fault that cannot be delivered.
     DoubleFault,
 }
 
 /// What to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Serve as the voter of this slot.
+    /// Serve in this quorum slot.
     Server(Slot),
     /// Run the acceptance test.
     SelfTest,
@@ -85,7 +87,7 @@ pub enum Mode {
 pub struct Options {
     /// What to do.
     pub mode: Mode,
-    /// Own addresses.
+    /// The node's addresses.
     pub addresses: Vec<Prefixed, ADDRESSES_MAX>,
     /// Default gateway of each family.
     pub gateways: Vec<IpAddr, 2>,
@@ -93,14 +95,18 @@ pub struct Options {
     pub write_through: bool,
     /// Port the server listens at, on every own address.
     pub listen: Option<u16>,
-    /// The host.
+    /// The id of the host.
     pub host: Option<HostId>,
-    /// The boot of the host.
+    /// The boot id of the host.
     pub boot: Option<BootId>,
-    /// Nobody else uses the slot, anywhere.
+    /// No other server uses the slot, on any host.
     pub alone: Option<Exclusion>,
-    /// Who is gone for good.
+    /// The previous server that the operator confirms as fenced.
     pub vouched: Option<Vouched>,
+    /// Changes to the default trace filter.
+    pub trace: Option<Directives>,
+    /// Present if the trace is streamed on COM2.
+    pub trace_stream: Option<()>,
     /// Port of the self-test's echo.
     pub echo: Option<u16>,
     /// Peer of the self-test's client.
@@ -109,20 +115,20 @@ pub struct Options {
     pub linger_s: Option<u16>,
 }
 
-/// Why a command line is refused; holds the word at fault.
+/// An invalid command line, with the offending word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OptionsError<'a> {
     /// No such option.
     Unknown(&'a str),
     /// The value is not what the option takes.
     Malformed(&'a str),
-    /// The option was given before, or as often as it may be.
-    Doubled(&'a str),
-    /// The option has no use in this mode.
-    Useless(&'static str),
-    /// Nothing says what to do.
+    /// The option was given more often than allowed.
+    Repeated(&'a str),
+    /// The option does not apply in this mode.
+    Inapplicable(&'static str),
+    /// Neither `slot` nor `selftest` is given.
     NoMode,
-    /// A server that nobody could reach.
+    /// A server has no address.
     NoAddress,
     /// A gateway of a family without an address.
     GatewayWithoutAddress(IpAddr),
@@ -133,9 +139,9 @@ impl fmt::Display for OptionsError<'_> {
         match self {
             OptionsError::Unknown(word) => write!(f, "unknown option '{word}'"),
             OptionsError::Malformed(word) => write!(f, "malformed option '{word}'"),
-            OptionsError::Doubled(word) => write!(f, "option given too often: '{word}'"),
-            OptionsError::Useless(name) => {
-                write!(f, "option '{name}' makes no sense with what else is given")
+            OptionsError::Repeated(word) => write!(f, "option given too often: '{word}'"),
+            OptionsError::Inapplicable(name) => {
+                write!(f, "option '{name}' does not apply with the other options")
             }
             OptionsError::NoMode => write!(f, "nothing to do: give 'slot=NR' or 'selftest'"),
             OptionsError::NoAddress => {
@@ -161,6 +167,8 @@ impl Options {
             boot: None,
             alone: None,
             vouched: None,
+            trace: None,
+            trace_stream: None,
             echo: None,
             connect: None,
             linger_s: None,
@@ -173,22 +181,22 @@ impl Options {
                 None => (word, None),
             };
             let malformed = OptionsError::Malformed(word);
-            let doubled = OptionsError::Doubled(word);
+            let repeated = OptionsError::Repeated(word);
             match (name, value) {
                 ("ip", Some(value)) => {
                     let addr = parse_prefixed(value).ok_or(malformed)?;
-                    options.addresses.push(addr).map_err(|_| doubled)?;
+                    options.addresses.push(addr).map_err(|_| repeated)?;
                 }
                 ("gw", Some(value)) => {
                     let addr: IpAddr = value.parse().map_err(|_| malformed)?;
                     if options.gateways.iter().any(|other| other.is_ipv4() == addr.is_ipv4()) {
-                        return Err(doubled);
+                        return Err(repeated);
                     }
-                    options.gateways.push(addr).map_err(|_| doubled)?;
+                    options.gateways.push(addr).map_err(|_| repeated)?;
                 }
                 ("disk", Some(value)) => {
                     if core::mem::replace(&mut durability_given, true) {
-                        return Err(doubled);
+                        return Err(repeated);
                     }
                     options.write_through = match value {
                         "flush" => false,
@@ -198,36 +206,41 @@ impl Options {
                 }
                 ("slot", Some(value)) => {
                     let slot = value.parse().ok().and_then(Slot::new).ok_or(malformed)?;
-                    once(&mut mode, Mode::Server(slot), doubled)?;
+                    once(&mut mode, Mode::Server(slot), repeated)?;
                 }
                 ("listen", Some(value)) => {
-                    once(&mut options.listen, parse_port(value).ok_or(malformed)?, doubled)?;
+                    once(&mut options.listen, parse_port(value).ok_or(malformed)?, repeated)?;
                 }
                 ("host", Some(value)) => {
                     let host = parse_id(value).map(HostId).ok_or(malformed)?;
-                    once(&mut options.host, host, doubled)?;
+                    once(&mut options.host, host, repeated)?;
                 }
                 ("boot", Some(value)) => {
                     let boot = parse_id(value).map(BootId).ok_or(malformed)?;
-                    once(&mut options.boot, boot, doubled)?;
+                    once(&mut options.boot, boot, repeated)?;
                 }
-                ("alone", None) => once(&mut options.alone, Exclusion::Volume, doubled)?,
+                ("alone", None) => once(&mut options.alone, Exclusion::Volume, repeated)?,
                 ("fenced", Some(value)) => {
-                    once(&mut options.vouched, parse_fenced(value).ok_or(malformed)?, doubled)?;
+                    once(&mut options.vouched, parse_fenced(value).ok_or(malformed)?, repeated)?;
                 }
+                ("trace", Some(value)) => {
+                    let directives = Directives::parse(value).map_err(|_| malformed)?;
+                    once(&mut options.trace, directives, repeated)?;
+                }
+                ("trace_stream", None) => once(&mut options.trace_stream, (), repeated)?,
                 ("selftest", value) => {
-                    once(&mut mode, parse_self_test(value).ok_or(malformed)?, doubled)?;
+                    once(&mut mode, parse_self_test(value).ok_or(malformed)?, repeated)?;
                 }
                 ("echo", Some(value)) => {
-                    once(&mut options.echo, parse_port(value).ok_or(malformed)?, doubled)?;
+                    once(&mut options.echo, parse_port(value).ok_or(malformed)?, repeated)?;
                 }
                 ("connect", Some(value)) => {
                     let peer = value.parse().map_err(|_| malformed)?;
-                    once(&mut options.connect, peer, doubled)?;
+                    once(&mut options.connect, peer, repeated)?;
                 }
                 ("linger", Some(value)) => {
                     let seconds = value.parse().map_err(|_| malformed)?;
-                    once(&mut options.linger_s, seconds, doubled)?;
+                    once(&mut options.linger_s, seconds, repeated)?;
                 }
                 ("virtio_mmio.device", Some(_)) => {}
                 _ => return Err(OptionsError::Unknown(word)),
@@ -235,6 +248,12 @@ impl Options {
         }
         options.mode = mode.ok_or(OptionsError::NoMode)?;
         options.check()
+    }
+
+    /// The filter of the trace ring. The default is `debug`, so that a crash has its history.
+    #[must_use]
+    pub fn trace_filter(&self) -> Filter {
+        Filter::new(Level::Debug).with(&self.trace.unwrap_or_default())
     }
 
     fn check(self) -> Result<Options, OptionsError<'static>> {
@@ -251,7 +270,7 @@ impl Options {
             ("linger", self.linger_s.is_some(), self_test),
         ];
         if let Some((name, ..)) = given.iter().find(|(_, given, useful)| *given && !useful) {
-            return Err(OptionsError::Useless(name));
+            return Err(OptionsError::Inapplicable(name));
         }
         if server && self.addresses.is_empty() {
             return Err(OptionsError::NoAddress);
@@ -268,11 +287,11 @@ impl Options {
 fn once<'a, T>(
     place: &mut Option<T>,
     value: T,
-    doubled: OptionsError<'a>,
+    repeated: OptionsError<'a>,
 ) -> Result<(), OptionsError<'a>> {
     match place.replace(value) {
         None => Ok(()),
-        Some(_) => Err(doubled),
+        Some(_) => Err(repeated),
     }
 }
 
@@ -332,9 +351,10 @@ mod tests {
     use core::net::IpAddr;
     use outrider_core::format::quorum::{BootId, HostId, Incarnation};
     use outrider_core::quorum::{Exclusion, Vouched};
+    use outrider_core::trace::{Filter, Level, Topic};
 
     #[test]
-    fn a_server_is_understood() {
+    fn parses_server_options() {
         let line = "ip=10.0.2.15/24 slot=6 listen=7001 host=00112233445566778899aAbBcCdDeEfF \
                     fenced=00112233445566778899aAbBcCdDeEfF alone \
                     boot=00112233445566778899aAbBcCdDeEfF";
@@ -349,12 +369,12 @@ mod tests {
         assert_eq!(any.vouched, Some(Vouched::Anyone));
         assert_eq!(Options::parse("slot=0"), Err(OptionsError::NoAddress));
         let boot = "ip=10.0.2.15/24 slot=0 boot=00112233445566778899aabbccddeeff";
-        assert_eq!(Options::parse(boot), Err(OptionsError::Useless("boot")));
-        assert_eq!(Options::parse("selftest listen=1"), Err(OptionsError::Useless("listen")));
+        assert_eq!(Options::parse(boot), Err(OptionsError::Inapplicable("boot")));
+        assert_eq!(Options::parse("selftest listen=1"), Err(OptionsError::Inapplicable("listen")));
     }
 
     #[test]
-    fn a_whole_line_is_understood() {
+    fn parses_network_and_selftest_options() {
         let options = Options::parse(
             " ip=10.0.2.15/24 gw=10.0.2.2 ip=fec0::15/64 disk=writethrough selftest echo=7 \
              connect=[fec0::2]:99 linger=3 virtio_mmio.device=512@0xfeb00e00:12",
@@ -373,7 +393,16 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_named() {
+    fn trace_option_changes_the_default_filter() {
+        let filter = |line| Options::parse(line).unwrap().trace_filter();
+        assert_eq!(filter("selftest"), Filter::new(Level::Debug));
+        let disk = filter("selftest trace=disk=trace trace_stream");
+        assert!(disk.allows(Topic::Disk, Level::Trace) && disk.allows(Topic::Lock, Level::Debug));
+        assert!(!filter("selftest trace=info").has_debug());
+    }
+
+    #[test]
+    fn errors_name_the_offending_word() {
         for word in ["ipp=1.2.3.4/8", "debug", "echo", "slot", "slott=1"] {
             assert_eq!(Options::parse(word), Err(OptionsError::Unknown(word)));
         }
@@ -401,7 +430,9 @@ mod tests {
             "boot=0011",
             "host=00112233445566778899aabbccddeefg",
             "fenced=",
-            "fenced=nobody",
+            "fenced=unknown",
+            "trace=",
+            "trace=locks=debug",
         ] {
             assert_eq!(Options::parse(word), Err(OptionsError::Malformed(word)), "{word}");
         }
@@ -417,9 +448,9 @@ mod tests {
             "ip=1.0.0.1/8 ip=2.0.0.1/8 ip=3.0.0.1/8 ip=4.0.0.1/8",
         ] {
             let last = line.split(' ').next_back().unwrap();
-            assert_eq!(Options::parse(line), Err(OptionsError::Doubled(last)));
+            assert_eq!(Options::parse(line), Err(OptionsError::Repeated(last)));
         }
-        assert_eq!(Options::parse("selftest=wx echo=7"), Err(OptionsError::Useless("echo")));
+        assert_eq!(Options::parse("selftest=wx echo=7"), Err(OptionsError::Inapplicable("echo")));
         let gateway = "fe80::1".parse().unwrap();
         assert_eq!(
             Options::parse("selftest ip=10.0.0.1/8 gw=fe80::1"),

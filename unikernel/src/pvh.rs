@@ -1,13 +1,12 @@
-//! What QEMU tells the image at its start: the PVH start info (Xen's `arch-x86/hvm/start_info.h`).
+//! The PVH start info that QEMU passes at boot (Xen's `arch-x86/hvm/start_info.h`).
 //!
 //! * Everything is copied out before the page tables are replaced; nothing points into the
 //!   original.
-//! * The memory map is what the hypervisor says, cut to whole pages; entries past
-//!   [`AREAS_MAX`] are not used.
+//! * The hypervisor's memory map is trimmed to whole pages. Entries past [`AREAS_MAX`] are ignored.
 
 use heapless::Vec;
 
-/// How many areas of memory are looked at.
+/// The maximum number of memory areas.
 pub const AREAS_MAX: usize = 16;
 /// Longest command line, with the device list that QEMU's microvm appends.
 pub const COMMAND_LINE_MAX: usize = 2048;
@@ -17,7 +16,7 @@ pub const PAGE_BYTES: u64 = 4096;
 /// First word of the start info.
 pub const MAGIC: u32 = 0x336e_c578;
 
-/// The start info, as it lies in memory.
+/// The memory layout of the start info.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct StartInfo {
@@ -43,7 +42,7 @@ pub struct StartInfo {
     pub reserved: u32,
 }
 
-/// An entry of the memory map, as it lies in memory.
+/// The memory layout of an entry of the memory map.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct MapEntry {
@@ -60,7 +59,7 @@ pub struct MapEntry {
 /// [`MapEntry::kind`] of memory that may be used.
 const USABLE: u32 = 1;
 
-/// A range of addresses, `start` up to but without `end`.
+/// The half-open address range `start..end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Area {
     /// First address.
@@ -77,9 +76,8 @@ impl Area {
     }
 }
 
-/// The memory that may be used above the first mebibyte, in whole pages, where `image` and what
-/// precedes it in its area have been cut off. The area of the image comes first; `None` when the
-/// image lies in none, or the map makes no sense.
+/// The usable memory above 1 MiB, in whole pages, without `image` and whatever precedes it in its
+/// area. That area comes first. `None` if no area contains the image, or the map is invalid.
 #[must_use]
 pub fn usable(map: &[MapEntry], image: Area) -> Option<Vec<Area, AREAS_MAX>> {
     const FIRST: u64 = 1 << 20;
@@ -111,7 +109,7 @@ mod tests {
     const IMAGE: Area = Area { start: 0x10_0000, end: 0x18_0000 };
 
     #[test]
-    fn the_images_area_comes_first_without_the_image() {
+    fn area_of_the_image_is_first_and_excludes_the_image() {
         let map = [
             entry(0, 0x9_fc00, 1),
             entry(0x1_0000_0000, 0x1000_0000, 1),
@@ -125,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_without_the_image_or_without_sense_is_refused() {
+    fn invalid_map_or_map_without_the_image_is_rejected() {
         assert_eq!(usable(&[entry(0x20_0000, 0x100_0000, 1)], IMAGE), None);
         assert_eq!(usable(&[], IMAGE), None);
         assert_eq!(usable(&[entry(0x10_0000, u64::MAX, 1)], IMAGE), None);

@@ -1,5 +1,5 @@
-//! The acceptance test of a machine: a node that uses everything a platform gives, and says what it
-//! found.
+//! The acceptance test of a machine: a node that exercises every platform service and reports the
+//! results.
 //!
 //! # Parts
 //!
@@ -12,9 +12,10 @@
 //!
 //! # Invariants
 //!
-//! * A disk that holds anything but an earlier run's pattern is left alone, and the test fails.
-//! * The disk always has as many requests as there are buffers, until a phase runs out of them.
-//! * It ends: by success, by the first failure, or after [`PATIENCE`] beyond the time to linger.
+//! * A disk that holds anything other than an earlier run's pattern is not written, and the test
+//!   fails.
+//! * The disk has as many requests in flight as there are buffers, until a phase has no more.
+//! * The test ends on success, on the first failure, or [`TIMEOUT`] after the linger time.
 
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -25,7 +26,7 @@ use outrider_hal::{
     Block, BlockNo, BlockOp, BlockRequest, Completion, Endpoint, Instant, IoError, StreamId, Tag,
 };
 
-/// Requests that the test keeps in flight, and buffers it has.
+/// The number of buffers, and so of requests in flight.
 pub const DEPTH: u32 = 128;
 /// Blocks written and read back; a power of two. A smaller disk is tested as far as it goes.
 const BLOCKS: u64 = 2048;
@@ -34,8 +35,8 @@ pub const PEERS: u32 = 48;
 const PEER_BYTES: usize = 2048;
 /// Bytes the client part sends and expects back.
 const CLIENT_BYTES: usize = 256 << 10;
-/// Time for everything but lingering.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of the test, not counting the linger time.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const ATTEMPT: u32 = 1;
 const MAGIC: u64 = u64::from_le_bytes(*b"scratch!");
@@ -58,7 +59,7 @@ pub struct Plan {
 /// What went wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The disk holds something: it is not ours to overwrite.
+    /// The disk holds foreign data, which must not be overwritten.
     NotScratch,
     /// A request failed.
     Disk(BlockNo, IoError),
@@ -68,33 +69,33 @@ pub enum Failure {
     PastEnd,
     /// A flush failed.
     Flush(IoError),
-    /// The port can't be listened at.
+    /// Listening at the port failed.
     Listen,
     /// The peer could not be reached, or went away.
     Connect,
     /// The peer sent back something else.
     Echo,
-    /// It took too long.
+    /// The test timed out.
     Timeout,
 }
 
-/// How far the test is.
+/// The state of the test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Going on.
+    /// Still running.
     Running,
-    /// Everything that was asked for works.
+    /// All requested checks passed.
     Passed,
-    /// Something doesn't.
+    /// A check failed.
     Failed(Failure),
 }
 
-/// Something worth a line in the log.
+/// An event for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
     /// A phase of the disk part is over: its name, blocks moved, microseconds taken.
     Disk(&'static str, u64, u64),
-    /// Most requests that were in flight.
+    /// The maximum number of requests in flight.
     Depth(u32),
     /// An echoed connection has closed, after this many bytes.
     Echoed(u64),
@@ -139,7 +140,7 @@ struct DiskPart<'m> {
     most_in_flight: u32,
 }
 
-/// A connection that is echoed to.
+/// A connection of the echo service.
 struct Peer {
     stream: Option<StreamId>,
     bytes: [u8; PEER_BYTES],
@@ -212,13 +213,13 @@ impl<'m> SelfTest<'m> {
         })
     }
 
-    /// How far it is.
+    /// The state of the test.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.verdict
     }
 
-    /// The next thing worth a line in the log.
+    /// The next event for the log.
     pub fn poll_note(&mut self) -> Option<Note> {
         self.notes.pop_front()
     }
@@ -230,13 +231,13 @@ impl<'m> SelfTest<'m> {
     }
 
     fn note(&mut self, note: Note) {
-        // One lost line is no reason to stop.
+        // Losing a log line does not fail the test.
         let _ = self.notes.push_back(note);
     }
 
     fn act(&mut self, action: Action<'m>) {
         let pushed = self.actions.push_back(action);
-        assert!(pushed.is_ok(), "the parts want fewer actions than there is room for");
+        assert!(pushed.is_ok(), "the action queue is sized for all parts");
     }
 
     fn start(&mut self, now: Instant) {
@@ -268,7 +269,7 @@ impl<'m> SelfTest<'m> {
         }
     }
 
-    /// The block that the request of this number in the phase is for: all of them, out of order.
+    /// The block for this request of the phase. The requests cover all blocks, out of order.
     fn address(&self, number: u64) -> BlockNo {
         match self.disk.phase {
             Phase::Inspect => BlockNo(0),
@@ -426,7 +427,7 @@ impl<'m> SelfTest<'m> {
     fn deadlines(&self) -> Option<(Instant, Instant)> {
         let started = self.started?;
         let lingered = started.plus(self.plan.linger);
-        Some((lingered, lingered.plus(PATIENCE)))
+        Some((lingered, lingered.plus(TIMEOUT)))
     }
 }
 
@@ -450,12 +451,12 @@ impl<'m> Node<'m> for SelfTest<'m> {
         if self.started.is_none() {
             self.start(now);
         }
-        if let Some((lingered, patience)) = self.deadlines() {
+        if let Some((lingered, deadline)) = self.deadlines() {
             if !self.linger_done && now >= lingered {
                 self.linger_done = true;
                 self.note(Note::Lingered);
             }
-            if now >= patience {
+            if now >= deadline {
                 self.fail(Failure::Timeout);
             }
         }
@@ -477,10 +478,10 @@ impl<'m> Node<'m> for SelfTest<'m> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let (lingered, patience) = self.deadlines()?;
+        let (lingered, deadline) = self.deadlines()?;
         match (self.verdict, self.linger_done) {
             (Verdict::Running, false) => Some(lingered),
-            (Verdict::Running, true) => Some(patience),
+            (Verdict::Running, true) => Some(deadline),
             (Verdict::Passed | Verdict::Failed(_), _) => None,
         }
     }
@@ -513,8 +514,8 @@ impl<'m> Node<'m> for SelfTest<'m> {
     }
 }
 
-/// What a block of this run holds: the magic number, its address, and words made of both and the
-/// seed.
+/// The contents of a block in this run: the magic number, its address, and words derived from the
+/// address and the seed.
 fn words(at: BlockNo, seed: u64) -> impl Iterator<Item = u64> {
     let mut state = seed ^ at.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     [MAGIC, at.0].into_iter().chain(core::iter::repeat_with(move || {

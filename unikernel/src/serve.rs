@@ -1,22 +1,22 @@
-//! The server on this machine: reads whose volume it is, carves it, drives it, says what happens to
-//! it, and ends it when told to.
+//! The mode `slot=NR`: finds the volume, creates the server, drives it, logs its events, and shuts
+//! it down on request.
 //!
-//! * The end of transmission (4, what Ctrl-D types) on the console asks for a clean stop: the term
-//!   ends, the slot is let go, and the machine exits with success. The console is looked at
-//!   whenever the processor wakes, and a voter that does nothing else wakes twice a second.
-//! * A server that is refused its slot says why, and the machine exits with a failure.
-//! * A pause of the machine is time that has passed: the clock says so at its next look, by which
-//!   the lease of a server that was stopped for long is over, and it is suspended. What it would do
-//!   before that look is what whoever runs QEMU has to bound, and nothing durable rests on it.
+//! * Ctrl-D (byte 4) on the console requests a clean shutdown: the term ends, the slot is released,
+//!   and the machine exits with success. The console is polled whenever the CPU wakes, which an
+//!   idle server does twice a second.
+//! * A server that is refused its slot prints the reason, and the machine exits with a failure.
+//! * A pause of the machine counts as elapsed time. The clock detects it at its next RTC read;
+//!   after a long pause the lease has then expired, and the server is suspended. The supervisor of
+//!   QEMU must bound what the server does before that read. Durability does not depend on it.
 
-use crate::Platform;
+use crate::event_loop::{MachinePump, advance, sleep};
 use crate::machine::clock::MachineClock;
 use crate::machine::cpu::wait_for_interrupt;
 use crate::machine::exit::{self, refuse};
-use crate::machine::log::{info, warning};
-use crate::machine::power;
+use crate::machine::log::{self, info};
 use crate::machine::serial::{self, say};
-use crate::run::{MachinePump, advance, open_disk, open_network, settle_clock, sleep, take_arena};
+use crate::machine::{power, trace};
+use crate::platform::{Platform, open_disk, open_network, settle_clock, take_arena};
 use crate::virtio::Disk;
 use core::net::Ipv6Addr;
 use core::time::Duration;
@@ -24,28 +24,31 @@ use outrider_core::arena::Arena;
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
+use outrider_core::net;
 use outrider_core::pump::{Pump, PumpLimits, Wake};
-use outrider_core::quorum::{Exclusion, Identity, Loss, Refusal, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, Refusal, Timing, Vouched};
 use outrider_core::server::{
     Server, ServerConfig, ServerEvent, ServerLimits, ServerTiming, StartError,
 };
-use outrider_core::{format, net};
+use outrider_core::trace::Traced;
 use outrider_hal::{Block, BlockDevice, BlockOp, BlockRequest, Clock, Endpoint, Entropy, Tag};
 use outrider_unikernel::net::NetLimits;
 
-/// Asks for a clean stop, on the console.
+/// The console byte that requests a clean shutdown.
 const STOP: u8 = 4;
-/// How long the disk has for the first block that is read from it.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Turns in which what was said last leaves.
+/// Timeout for reading the super block.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Turns of the event loop for sending the last messages before exit.
 const LAST_TURNS: u32 = 64;
+/// Debug events that the server can record in one turn of the pump.
+const TRACE_RECORDS: u32 = 512;
 
-/// Serves until told to stop.
+/// Serves until a shutdown is requested.
 pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     let mut arena = take_arena(&mut platform);
     let (disk, volume) = find_volume(&mut platform, &mut arena);
     if disk.read_only() {
-        refuse!("the disk is read-only, and a server writes");
+        refuse!("the disk is read-only; a server needs write access");
     }
     let limits = ServerLimits::of(&volume.fields().limits);
     let sessions = limits.sessions;
@@ -54,23 +57,28 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     let network = open_network(&mut platform, net_limits, &mut arena);
     let config = configure(&mut platform, volume, slot);
     let before = arena.bytes_used();
-    let server = match Server::carve(&mut arena, &limits, &config) {
+    let mut server = match Server::carve(&mut arena, &limits, &config) {
         Ok(server) => server,
         Err(StartError::Memory) => refuse_memory(&limits, &config),
-        Err(StartError::Voter(_)) => refuse!("the volume has no voter in slot {}", slot.number()),
+        Err(StartError::Voter(_)) => refuse!("the volume has no server in slot {}", slot.number()),
         Err(StartError::ReadOnly) => refuse!("the volume has features that this server lacks"),
         Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error:?}"),
     };
     let streams = net_limits.slots();
     let pump_limits = PumpLimits { streams, ..PumpLimits::DEFAULT };
     let carved = arena.bytes_used() - before;
-    let clock = settle_clock(platform.clock);
+    let Ok(records) = arena.slice(TRACE_RECORDS, |_| None) else {
+        refuse!("not enough memory for the trace buffer");
+    };
+    server.tracer().attach(records);
+    let mut clock = settle_clock(platform.clock);
+    server.set_trace_filter(clock.now(), platform.options.trace_filter());
     let pump = Pump::new(server, disk, network, clock, pump_limits, &mut arena);
     let Ok(pump) = pump else {
         refuse!("not enough memory for the pump");
     };
     info!(
-        "memory: the server of {} clients takes {} bytes, all together {}",
+        "memory: the server of {} clients takes {} bytes, {} in total",
         sessions.clients_max,
         carved,
         arena.bytes_used()
@@ -78,16 +86,16 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     serve(pump)
 }
 
-/// The first disk that holds a volume, or something that was one.
+/// The first disk with an Outrider super block, valid or not.
 fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Super) {
-    let mut looked_at = 0;
+    let mut examined = 0;
     loop {
         let mut disk = open_disk(platform, arena);
-        looked_at += 1;
+        examined += 1;
         if let Some(volume) = read_super(&mut disk, &mut platform.clock, arena) {
             return (disk, volume);
         }
-        match (platform.devices.disks.is_empty(), looked_at) {
+        match (platform.devices.disks.is_empty(), examined) {
             (false, _) => {}
             (true, 1) => refuse!("the disk holds no Outrider volume; outrider mkfs makes one"),
             (true, disks) => {
@@ -97,7 +105,7 @@ fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Su
     }
 }
 
-/// Waits for the super block. None: there never was one.
+/// Reads the super block. `None` if the disk holds no volume.
 fn read_super(
     disk: &mut Disk,
     clock: &mut MachineClock,
@@ -108,23 +116,23 @@ fn read_super(
     };
     let request = BlockRequest { tag: Tag(0), op: BlockOp::Read(SUPER_BLKNO, block) };
     if disk.submit(request).is_err() {
-        refuse!("the disk takes no requests");
+        refuse!("the disk accepts no requests");
     }
     disk.kick();
-    let patience = clock.now().plus(PATIENCE);
+    let deadline = clock.now().plus(READ_TIMEOUT);
     let done = loop {
         while disk.acknowledge() {}
         if let Some(done) = disk.poll() {
             break done;
         }
-        if clock.now() > patience {
-            refuse!("the disk does not answer");
+        if clock.now() > deadline {
+            refuse!("reading the super block timed out");
         }
         clock.arm(Duration::from_millis(10));
         wait_for_interrupt();
     };
     let BlockOp::Read(blkno, block) = done.op else {
-        refuse!("the disk answers what it was not asked");
+        refuse!("the disk completed a request that was not submitted");
     };
     if let Err(error) = done.result {
         refuse!("the super block can't be read: {error:?}");
@@ -133,7 +141,7 @@ fn read_super(
         Ok(volume) => Some(volume),
         Err(SuperError::NoVolume) => None,
         Err(SuperError::Corrupt(what)) => {
-            refuse!("the super block is damaged ({what:?}); outrider check says what is left")
+            refuse!("the super block is corrupt ({what:?}); outrider check shows what is left")
         }
         Err(SuperError::UnknownFeatures(bits)) => {
             refuse!("the volume has features that this server doesn't know: {bits:#x}")
@@ -143,14 +151,14 @@ fn read_super(
         }
         Err(SuperError::Times { lease_ms, recovery_ms, io_lifetime_ms }) => {
             refuse!(
-                "the volume's times contradict each other: a lease of {lease_ms} ms, a recovery \
+                "the volume's timeouts are inconsistent: a lease of {lease_ms} ms, a recovery \
                  window of {recovery_ms} ms, {io_lifetime_ms} ms for late I/O"
             )
         }
     }
 }
 
-/// Puts together what the server is told.
+/// Builds the server's configuration.
 fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig {
     let Platform { options, entropy, .. } = platform;
     let mut id = || {
@@ -192,7 +200,7 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
 
 fn refuse_memory(limits: &ServerLimits, config: &ServerConfig) -> ! {
     let mut measure = Arena::measuring();
-    // Only how much it would take is of interest.
+    // Only the measured size is needed.
     drop(Server::carve(&mut measure, limits, config));
     refuse!(
         "not enough memory: the server alone takes {} KiB for the volume's {} mounts",
@@ -205,124 +213,43 @@ fn serve(mut pump: MachinePump<Server<'static>>) -> ! {
     let mut last = None;
     loop {
         let wake = advance(&mut pump);
+        trace::drain(pump.node_mut().tracer());
         while let Some(event) = pump.node_mut().poll_event() {
-            log(event);
+            // A fatal event is printed once, as the last line.
+            if !matches!(event, ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_))) {
+                log::line(event.level(), format_args!("{event}"));
+            }
             last = Some(event);
         }
         if pump.node().is_over() {
             break;
         }
-        if serial::take() == Some(STOP) || power::is_pressed() {
-            info!("told to stop");
+        if serial::CONSOLE.read() == Some(STOP) || power::is_pressed() {
+            info!("shutdown requested");
             pump.node_mut().stop();
         } else {
             sleep(&mut pump, wake);
         }
     }
-    // What was said last still has to leave.
+    // Send the last messages.
     for _ in 0..LAST_TURNS {
         if advance(&mut pump) != Wake::Now {
             break;
         }
     }
     match last {
-        Some(ServerEvent::Refused(refusal)) => explain(refusal),
-        Some(ServerEvent::Stopped(Err(error))) => {
-            refuse!("stopped, but the disk does not show it: {error:?}")
+        Some(event @ ServerEvent::Refused(Refusal::Unproven { incarnation, .. })) => {
+            refuse!("{event} and boot with fenced={:032x}", u128::from_be_bytes(incarnation.0))
+        }
+        Some(event @ ServerEvent::Refused(Refusal::Damaged)) => {
+            refuse!("{event} and boot with fenced=any")
+        }
+        Some(event @ (ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)))) => {
+            refuse!("{event}")
         }
         _ => {
             say!("outrider: stopped");
             exit::success()
         }
-    }
-}
-
-/// Why the server does not take part, and what to do.
-fn explain(refusal: Refusal) -> ! {
-    match refusal {
-        Refusal::SlotInUse => refuse!("the slot is in use elsewhere; give this server another"),
-        Refusal::Unproven { incarnation, host } => refuse!(
-            "the slot's last user, {:032x} on host {:032x}, was not stopped and may write yet; \
-             when it is gone for good, say fenced={:032x}",
-            u128::from_be_bytes(incarnation.0),
-            u128::from_be_bytes(host.0),
-            u128::from_be_bytes(incarnation.0)
-        ),
-        Refusal::Damaged => refuse!(
-            "the slot's block is damaged; when its last user is gone for good, say fenced=any"
-        ),
-        Refusal::OutdatedConfig(generation) => {
-            refuse!("the volume has a newer configuration, {generation}; start again")
-        }
-        Refusal::RoundsExhausted => refuse!("no round is left: a quorum block must be forged"),
-        Refusal::RootLost { confirmed: (term, confirmed), newest: (older, newest) } => refuse!(
-            "the root of commit {confirmed} in term {term} is lost, the newest left is that of \
-             {newest} in term {older}; outrider check says what is left, and outrider tune \
-             --forget-commits goes on from there"
-        ),
-        Refusal::VolumeGone => {
-            refuse!("the disk doesn't hold the volume any more; nothing was written there")
-        }
-    }
-}
-
-fn log(event: ServerEvent) {
-    let parts = |term: format::Term| (term.round(), term.slot());
-    match event {
-        ServerEvent::Elected(term) => {
-            let (round, slot) = parts(term);
-            info!("elected: round {}, slot {}", round, slot);
-        }
-        ServerEvent::Serving(term) => {
-            info!("serving: round {}", term.round());
-        }
-        ServerEvent::Listening(term) => {
-            info!("listening: round {}", term.round());
-        }
-        ServerEvent::Up(client) => info!("client {} up", client.0),
-        ServerEvent::Down(client, end) => {
-            info!("client {} down: {:?}", client.0, end);
-        }
-        ServerEvent::Left(client) => info!("client {} has left", client.0),
-        ServerEvent::Evicted(client) => warning!("client {} is evicted", client.0),
-        ServerEvent::Replayed(client, entries) => {
-            info!("{} entries of the journal of client {} are replayed", entries, client.0);
-        }
-        ServerEvent::JournalUnread(client, blkno) => {
-            warning!("the journal of client {} cannot be read: block {}", client.0, blkno.0);
-        }
-        ServerEvent::JournalDamaged(client) => {
-            warning!("the journal of client {} is damaged: its last syncs are lost", client.0);
-        }
-        ServerEvent::FileLocksOverflow(client) => {
-            warning!("evicting client {}: the limit of 4096 file locks is reached", client.0);
-        }
-        ServerEvent::Namesakes(one, other) => {
-            warning!("clients {} and {} have one machine-id", one.0, other.0);
-        }
-        ServerEvent::CompactionFailed(client, error) => {
-            warning!("client {} did not merge: error {}", client.0, error.to_wire());
-        }
-        ServerEvent::Unread(run, error) => {
-            warning!("run {} is not merged: {:?}", run.0, error);
-        }
-        ServerEvent::Deposed(term, loss) => {
-            let round = term.round();
-            match loss {
-                Loss::LeaseOver => warning!("deposed: round {}: lease over", round),
-                Loss::LaterClaim(by) | Loss::Outranked(by) => {
-                    let (later, slot) = parts(by);
-                    warning!("deposed: round {}: slot {} stands for round {}", round, slot, later);
-                }
-                Loss::Outnumbered(slot) => {
-                    warning!("deposed: round {}: more mounts reach slot {}", round, slot.number());
-                }
-                Loss::Blind => warning!("deposed: round {}: can't read the voters", round),
-                Loss::Refused(_) => warning!("deposed: round {}: refused", round),
-            }
-        }
-        ServerEvent::Resigned(term) => info!("resigned: round {}", term.round()),
-        ServerEvent::Refused(_) => warning!("refused"),
-        ServerEvent::Stopped(_) => info!("slot let go"),
     }
 }

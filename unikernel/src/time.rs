@@ -1,19 +1,16 @@
-//! Time from two clocks: one that is quick to read, and one that goes on while the machine stands
-//! still.
+//! Timekeeping with two clocks: the TSC, which is fast to read, and the RTC, which keeps running
+//! while the guest is paused.
 //!
-//! The time stamp counter of a stopped guest stands still; its real-time clock does not, but shows
-//! whole seconds only. [`Pauses`] learns how far the real-time clock is ahead of the counter, and
-//! says how much of the present the counter has missed.
+//! The RTC has a resolution of one second. [`Pauses`] learns its offset from the TSC, and reports
+//! how much time the TSC has missed.
 //!
 //! # Invariants
 //!
-//! * Time only moves forward. A real-time clock that is set back changes nothing; one that is set
-//!   forward looks like a pause, which is the safe way to be wrong: waits end early, leases are
-//!   held for shorter than granted.
-//! * `behind` never says more than the real-time clock proves. A whole pause shows within a second
-//!   of reading, the phase within the second having been learned before.
-//!
-//! What this module deliberately doesn't know: how either clock is read.
+//! * Time is monotonic. An RTC that is set back has no effect. One that is set forward looks like a
+//!   pause, which errs on the safe side: waits end early, and leases are held for less than their
+//!   term.
+//! * `behind` never reports more than the RTC proves. Once the RTC's phase is known, the whole of a
+//!   pause is detected within a second of readings.
 
 use core::time::Duration;
 
@@ -45,11 +42,11 @@ impl Scale {
 
 /// Ticks of a PC's interval timer (8254) in a second.
 pub const PIT_HERTZ: u64 = 1_193_182;
-/// Ticks after which the interval timer comes round.
+/// The period of the PIT's counter, in ticks.
 const PIT_ROUND: u64 = 1 << 16;
 
-/// How often the interval timer has ticked while a counter of about `hertz` did so `ticks` times:
-/// `passed`, but for whole rounds. Right as long as `hertz` is wrong by less than half a round.
+/// The PIT ticks that elapsed while a counter of about `hertz` advanced by `ticks`: `passed` plus
+/// whole wraparounds. Correct if the error of `hertz` amounts to less than half a period.
 #[must_use]
 pub fn pit_ticks(passed: u64, ticks: u64, hertz: u64) -> u64 {
     let expected = u128::from(ticks) * u128::from(PIT_HERTZ) / u128::from(hertz.max(1));
@@ -58,7 +55,7 @@ pub fn pit_ticks(passed: u64, ticks: u64, hertz: u64) -> u64 {
     passed + rounds * PIT_ROUND
 }
 
-/// Finds out from a clock of whole seconds what a counter has missed.
+/// Detects the time that the TSC has missed, from a clock of whole seconds.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pauses {
     /// Bounds of (real-time clock - own clock), in nanoseconds.
@@ -66,8 +63,8 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// Takes one look at both clocks: `now`, nanoseconds of the own clock with all that was missed
-    /// before added, and the seconds of the real-time clock. Answers how much `now` is behind.
+    /// Takes one reading of both clocks: `now`, in nanoseconds and including all earlier
+    /// corrections, and the RTC's seconds. Returns how far `now` is behind.
     pub fn behind(&mut self, now: u64, rtc_seconds: u64) -> Duration {
         let (Ok(now), Ok(rtc)) = (i64::try_from(now), i64::try_from(rtc_seconds)) else {
             return Duration::ZERO;
@@ -75,7 +72,7 @@ impl Pauses {
         let Some(rtc) = rtc.checked_mul(SECOND) else {
             return Duration::ZERO;
         };
-        // The real-time clock shows `rtc` from then on for one second.
+        // The RTC shows `rtc` for one second from that time.
         let (low, high) = (rtc - now, rtc - now + SECOND);
         let Some((least, most)) = self.ahead else {
             self.ahead = Some((low, high));
@@ -86,7 +83,7 @@ impl Pauses {
         Duration::from_nanos(u64::try_from(missed).unwrap_or(0))
     }
 
-    /// How exactly the phase of the real-time clock is known; at first, to a second.
+    /// The uncertainty of the RTC's phase; initially one second.
     #[must_use]
     pub fn uncertainty(&self) -> Duration {
         let (least, most) = self.ahead.unwrap_or((0, SECOND));
@@ -151,8 +148,8 @@ mod tests {
 
     const MILLI: u64 = 1_000_000;
 
-    /// Looks at both clocks every `step` ms from `from` to `to`, the real-time clock being
-    /// `ahead` ms ahead. Returns what was found missing, in ms, and adds it to the own clock.
+    /// Reads both clocks every `step` ms from `from` to `to`, with the RTC `ahead` ms ahead.
+    /// Returns the missed time in ms, which is also added to the local clock.
     fn watch(pauses: &mut Pauses, from: u64, to: u64, step: u64, ahead: u64) -> u64 {
         let mut missed = 0;
         for now in (from..to).step_by(step as usize) {
@@ -163,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_pair_of_clocks_misses_nothing() {
+    fn steady_clocks_report_no_pause() {
         for ahead in [0, 1, 499, 999, 5_000] {
             let mut pauses = Pauses::default();
             assert_eq!(watch(&mut pauses, 0, 60_000, 16, ahead), 0);
@@ -172,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_found_whole_within_a_second() {
+    fn whole_pause_is_detected_within_a_second() {
         for ahead in [0, 250, 999] {
             for pause in [1_100, 6_000, 59_999, 60_000, 3_600_000] {
                 let mut pauses = Pauses::default();
@@ -184,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_set_back_changes_nothing_and_time_goes_on() {
+    fn rtc_set_back_has_no_effect() {
         let mut pauses = Pauses::default();
         watch(&mut pauses, 0, 3_000, 16, 100_000);
         assert_eq!(watch(&mut pauses, 3_000, 20_000, 16, 50_000), 0);
     }
 
     #[test]
-    fn ticks_become_nanoseconds() {
+    fn ticks_convert_to_nanoseconds() {
         let scale = Scale::new(2_500_000_000).unwrap();
         let year = 365 * 86_400;
         let off = scale.nanos(2_500_000_000 * year).abs_diff(year * 1_000_000_000);
@@ -200,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_timers_rounds_are_counted() {
+    fn pit_wraparounds_are_counted() {
         for hertz in [1_000_000_000, 2_600_000_000, 5_000_000_000] {
             for pit in [3_580, 11_932, 65_535, 65_536, 65_537, 100_000, 1_193_182, 2_000_000] {
                 let ticks = pit * hertz / PIT_HERTZ;
@@ -213,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_read_in_both_notations() {
+    fn rtc_date_parses_in_binary_and_bcd() {
         let binary = RtcRegisters { fields: [7, 42, 21, 22, 11, 26], mode: 6 };
         let bcd = RtcRegisters { fields: [0x07, 0x42, 0x21, 0x22, 0x11, 0x26], mode: 2 };
         let twelve = RtcRegisters { fields: [0x07, 0x42, 0x89, 0x22, 0x11, 0x26], mode: 0 };

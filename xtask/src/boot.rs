@@ -92,7 +92,7 @@ impl Rig {
         let mut said = |part| guest.wait_for(part).map(|()| guest.age());
         let first = said("outrider: unikernel")?;
         let elected = said("INFO elected")?;
-        let listening = said("INFO listening")?;
+        let listening = said("INFO listens at")?;
         visitor.visit()?;
         let greeted = guest.age();
         visitor.end()?;

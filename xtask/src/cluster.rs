@@ -117,6 +117,9 @@ pub(crate) struct Options {
     /// status. Else all stays until Ctrl-C.
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
+    /// Show the guests' decoded trace, with this filter: debug, election=trace, ...
+    #[arg(long, value_name = "FILTER")]
+    trace: Option<String>,
     /// Start servers that die again. Their process ids then differ from NODE0, ...
     #[arg(long)]
     restart: bool,
@@ -138,6 +141,7 @@ impl Options {
             accel: AccelChoice::Auto,
             memory: MEMORY.to_owned(),
             run: Some(run),
+            trace: None,
             restart: false,
             dev: false,
         }
@@ -225,6 +229,9 @@ pub(crate) fn run_under(
 ) -> Result<u8, Failure> {
     if kind == Kind::Qemu {
         tools.need(&QEMU)?;
+    }
+    if kind == Kind::Hosted && options.trace.is_some() {
+        return Err(Failure::new("--trace is for guests; set OUTRIDER_LOG=FILTER for processes"));
     }
     if options.mounts > 0 {
         tools.need_mounts()?;

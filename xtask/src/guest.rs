@@ -132,6 +132,15 @@ impl Setup {
         }
     }
 
+    /// Makes the guest stream its trace on a second serial port, into this file or FIFO.
+    pub(crate) fn stream_trace_to(&mut self, path: &Path) {
+        let path = path.display().to_string().replace(',', ",,");
+        self.append.push_str(" trace_stream");
+        let chardev = format!("file,id=trace,path={path}");
+        let device = ["-chardev", &chardev, "-device", "isa-serial,chardev=trace,index=1"];
+        self.others[1].extend(device.map(str::to_owned));
+    }
+
     /// QEMU with this image and disk; its console on standard input and output.
     pub(crate) fn command(&self, image: &Path, disk: &Path) -> Command {
         let bus = self.machine.bus();

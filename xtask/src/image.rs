@@ -8,8 +8,8 @@ use crate::tools::{Failure, cargo_build, succeed, target};
 use object::elf::{PF_W, PF_X, PT_LOAD};
 use object::read::elf::{ElfFile64, ProgramHeader};
 use object::{Endianness, Object, ObjectSymbol};
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fs};
 
 /// The unikernel's package.
 pub(crate) const PACKAGE: &str = "outrider-unikernel";
@@ -31,8 +31,18 @@ const ALLOCATOR_SYMBOLS: [&str; 7] = [
 pub(crate) fn build() -> Result<PathBuf, Failure> {
     let mut command = cargo_build();
     command.args(["--release", "--package", PACKAGE, "--bins"]);
+    // The image has the host's target triple, so flags that cargo's configuration files set for
+    // host programs would apply to it too. Only flags from the environment are meant for it.
+    if env::var_os("RUSTFLAGS").is_none() {
+        command.env("RUSTFLAGS", "");
+    }
     succeed("building the image", &mut command)?;
-    Ok(target().join("release/outrider-image"))
+    Ok(path())
+}
+
+/// Where [`build`] puts the image.
+pub(crate) fn path() -> PathBuf {
+    target().join("release/outrider-image")
 }
 
 /// Builds the image, prints its size, and audits it.
@@ -75,6 +85,9 @@ fn audit(bytes: &[u8]) -> Result<Report, String> {
     }
     if !symbols.contains(&"memcpy") {
         return Err("it has no symbols to audit".into());
+    }
+    if elf.section_by_name(".defmt").is_none() || !matches!(elf.build_id(), Ok(Some(_))) {
+        return Err("it has no defmt section or no build id, so its trace cannot be decoded".into());
     }
     audit_segments(&elf)
 }

@@ -17,6 +17,7 @@ mod simulate;
 mod test;
 mod tools;
 mod torture;
+mod trace;
 
 use clap::{Parser, Subcommand};
 use cluster::Kind;
@@ -37,6 +38,8 @@ struct Arguments {
 enum Chore {
     /// Build the bootable server image, and audit its size, symbols and segments.
     Image,
+    /// Decode a crash dump or a trace stream of the image.
+    Trace(trace::Options),
     /// Make what is installed on hosts: a Debian package, and an archive to unpack at `/`.
     Package(package::Options),
     /// Run all tests: those of the crates, then the image's on QEMU.
@@ -120,6 +123,7 @@ fn main() -> ExitCode {
         Chore::Torture(options) => return end(torture::run(&tools, options)),
         Chore::Upgrade(options) => cluster::upgrade::run(&tools, options),
         Chore::Image => image::run(),
+        Chore::Trace(options) => trace::run(&tools, options),
         Chore::Package(options) => package::run(&tools, options),
         Chore::Test { filter } => test::run(&tools, filter.as_deref()),
         Chore::Sim { arguments } => simulate::sim(arguments),

@@ -52,6 +52,7 @@ fn chores(minutes: u32, seed: u64) -> Vec<String> {
         "sim --mutants".to_owned(),
         "test".to_owned(),
         "crash".to_owned(),
+        "trace --check".to_owned(),
         format!("fuzz --seconds {seconds} --seed {seed}"),
         format!("torture --minutes {minutes} --seed {seed}"),
         format!("torture --minutes {minutes} --seed {seed} --qemu"),

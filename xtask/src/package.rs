@@ -51,7 +51,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     }
     made.push(deb(&dir, &tree, "xz")?);
     if options.image {
-        made.push(image::deb(&dir)?);
+        made.push(image::deb(&dir, options.dev)?);
     }
     for path in made {
         let bytes = fs::metadata(&path).map_err(|error| failed(&path, error))?.len();

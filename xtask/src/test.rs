@@ -362,7 +362,7 @@ fn client_of(bench: &Bench<'_>, at: IpAddr, seen_as: &str) -> Result<(), String>
     bench.passes(&bench.setup(&append), &["net: client got 262144 bytes back", "selftest: passed"])
 }
 
-/// Each planted fault is stopped, named, and ends the machine with a failure.
+/// Each injected fault is caught and named, dumps the trace, and ends the machine with a failure.
 fn guards(bench: &Bench<'_>) -> Result<(), String> {
     let faults = [
         ("panic", "panicked at unikernel/src/acceptance.rs"),
@@ -375,7 +375,8 @@ fn guards(bench: &Bench<'_>) -> Result<(), String> {
     ];
     faults.iter().try_for_each(|(fault, part)| {
         let setup = bench.setup(&format!("selftest={fault}"));
-        bench.fails(&setup, &[part]).map_err(|error| format!("{fault}: {error}"))
+        let parts = [part, "trace: image ", "trace: end"];
+        bench.fails(&setup, &parts).map_err(|error| format!("{fault}: {error}"))
     })
 }
 
@@ -386,6 +387,7 @@ fn options(bench: &Bench<'_>) -> Result<(), String> {
         ("selftest ip=10.0.2.15", "outrider: malformed option 'ip=10.0.2.15'"),
         ("ip=10.0.2.15/24", "outrider: nothing to do"),
         ("slot=0", "outrider: a server needs an address"),
+        ("selftest trace_stream", "outrider: trace_stream needs a second serial port"),
     ];
     lines.iter().try_for_each(|(line, part)| bench.fails(&bench.setup(line), &[part]))
 }
@@ -447,5 +449,5 @@ fn pause(bench: &Bench<'_>) -> Result<(), String> {
     guest.control(&["stop"])?;
     thread::sleep(PAUSE);
     guest.control(&["cont"])?;
-    expect(guest, STATUS_SUCCESS, &["the machine stood still for", "selftest: passed"])
+    expect(guest, STATUS_SUCCESS, &["the machine was paused for", "selftest: passed"])
 }

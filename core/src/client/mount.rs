@@ -97,6 +97,7 @@ mod statfs;
 mod status;
 mod syncs;
 mod talk;
+mod trace;
 mod transactions;
 mod way;
 mod zeroing;
@@ -208,6 +209,7 @@ pub struct Mount<'m> {
     /// What there is instead of a server, if nobody changes the volume.
     frozen: Option<Stand>,
     actions: Deque<Action<'m>, ACTIONS>,
+    trace: trace::MountTrace<'m>,
 }
 
 impl<'m> Mount<'m> {
@@ -273,6 +275,7 @@ impl<'m> Mount<'m> {
             behind: false,
             frozen: None,
             actions: Deque::new(),
+            trace: trace::MountTrace::default(),
         })
     }
 
@@ -314,6 +317,7 @@ impl<'m> Mount<'m> {
             self.slots.stand(at, Stage::Parked(park));
         }
         self.hold_back(at);
+        self.trace_request(now, at);
         Ok(())
     }
 
@@ -344,6 +348,7 @@ impl<'m> Mount<'m> {
             }
             Say::Done(result) => {
                 self.counters.requests += 1;
+                self.trace_result(at, &result);
                 let valid = self.slots.body(at).valid;
                 let valid = match self.has_ended() {
                     true => op::Valid::default(),
@@ -445,6 +450,7 @@ impl<'m> Mount<'m> {
         for _ in 0..RUNS_PER_STEP {
             let Some(at) = self.slots.start_oldest_ready() else { break };
             self.run(now, at);
+            self.trace_wait(now, at);
             more = More::Yes;
         }
         more
@@ -578,6 +584,7 @@ impl<'m> Mount<'m> {
     fn begin_transaction(&mut self, now: Instant) -> More {
         match self.transactions.begin(&mut self.items, &mut self.loans, self.root) {
             Ok(begun) => {
+                self.trace_transaction_started(now);
                 self.close_journal(now);
                 self.due.for_lock = false;
                 self.due.dirty_since = None;
@@ -611,6 +618,7 @@ impl<'m> Mount<'m> {
             && let Some(transaction) = self.transactions.message()
             && self.way.session.request(&ClientRequest::Transaction(transaction)).is_ok()
         {
+            self.trace_transaction_sent(now, transaction.number);
             self.counters.transactions += 1;
             self.transactions.handle_sent();
         }
@@ -624,6 +632,7 @@ impl<'m> Mount<'m> {
     ) -> Result<(), Violation> {
         let Some(done) = done else { return Ok(()) };
         self.counters.transactions_durable += 1;
+        self.trace_transaction_durable(now, &done);
         self.void_journal();
         self.note_transaction_done();
         self.note_root(&done.root)?;
@@ -642,6 +651,7 @@ impl<'m> Mount<'m> {
 
 impl<'m> Node<'m> for Mount<'m> {
     fn handle(&mut self, now: Instant, event: Event<'m>) {
+        self.trace_input(now, &event);
         match event {
             Event::Completed(done) => self.on_completed(now, done),
             Event::Accepted(_)
@@ -655,6 +665,7 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
+        self.trace_changes(now);
         self.step_talk(now);
         self.suspended = self.locks.is_suspended(now);
         if self.suspended {
@@ -699,6 +710,7 @@ impl<'m> Node<'m> for Mount<'m> {
         self.step_ending(now);
         // What was asked and answered goes into the buffers.
         self.way.session.step(now);
+        self.trace_changes(now);
         match self.step_actions(now) {
             More::Yes => More::Yes,
             More::No if self.has_ready() => More::Yes,
@@ -707,7 +719,7 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front()
+        self.actions.pop_front().inspect(|action| self.trace.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {

@@ -64,8 +64,11 @@ pub mod epochs;
 mod limits;
 pub mod pages;
 mod talk;
+mod trace;
 
 pub use limits::{Limits, LimitsError};
+pub(crate) use trace::Revocation;
+pub use trace::RevokePhase;
 
 /// An operation of the mount: its slot among those at work, below [`Limits::ops`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -416,6 +419,7 @@ pub struct LockClient<'m> {
     /// Nothing is believed any more after this.
     believed_until: Instant,
     unrest: Unrest,
+    pub(crate) phase_log: trace::PhaseLog,
 }
 
 impl<'m> LockClient<'m> {
@@ -454,6 +458,7 @@ impl<'m> LockClient<'m> {
             recalled: 0,
             believed_until: Instant(0),
             unrest: Unrest::default(),
+            phase_log: trace::PhaseLog::default(),
         })
     }
 
@@ -609,6 +614,7 @@ impl<'m> LockClient<'m> {
             }
             self.revoking.remove(&mut self.in_revoking, slot);
         }
+        self.trace_phase(now, slot);
         self.advance(now, slot);
         self.trim(now);
     }
@@ -709,6 +715,7 @@ impl<'m> LockClient<'m> {
             None => {
                 lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, hearing });
                 self.revoking.push_back(&mut self.in_revoking, slot);
+                self.trace_phase(now, slot);
             }
         }
         self.advance(now, slot);
@@ -744,6 +751,7 @@ impl<'m> LockClient<'m> {
                     self.actions.include(&mut self.in_actions, slot);
                 }
             }
+            self.trace_phase(now, slot);
         }
         self.admit_waiters(now, slot);
         self.relist(slot);

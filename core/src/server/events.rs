@@ -1,65 +1,216 @@
-//! What happens to a server, for the people who watch it.
+//! Events of a server that its operator should know about, and their wording in the log.
 //!
 //! # Invariants
 //!
-//! * A fixed number of events is kept. When nobody asks for them, the oldest give way.
-//!
-//! What this module deliberately doesn't know: who asks, and what they do about it.
+//! * At most [`EVENTS`] events are queued. If the driver does not poll, the oldest are dropped.
 
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
+use crate::trace::Level;
+use core::fmt;
 use heapless::Deque;
-use outrider_hal::BlockResult;
+use outrider_hal::{BlockResult, Endpoint};
 
-/// Events that are kept.
+/// Capacity of the queue.
 const EVENTS: usize = 32;
 
-/// Something that people who watch a server want to know.
+/// An event for the operator's log. `Display` gives the log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerEvent {
-    /// It was elected, and reads what stands on the device.
+    /// The server won the election, and loads the volume's state from the device.
     Elected(Term),
-    /// Mounts may come.
+    /// The server accepts clients.
     Serving(Term),
-    /// It is durable that it listens.
-    Listening(Term),
-    /// A client has a connection.
+    /// The server's quorum slot durably says that it listens.
+    Listening(Term, Endpoint),
+    /// A client connected.
     Up(ClientId),
-    /// A client's connection has ended.
+    /// A client's connection ended.
     Down(ClientId, End),
     /// A client's farewell is durable.
     Left(ClientId),
-    /// A client that was not heard, or broke the protocol, was evicted.
+    /// A client was evicted because it was unresponsive or violated the protocol.
     Evicted(ClientId),
-    /// So many entries of a client's journal are recorded.
+    /// This many entries of a client's journal were replayed.
     Replayed(ClientId, u64),
-    /// A replay can't read this block. It is tried again, and the client's locks wait.
+    /// Journal replay cannot read this block. The read is retried, and the client's locks stay
+    /// held.
     JournalUnread(ClientId, BlockNo),
-    /// A replay has ended without entries that are damaged, or were given up.
+    /// Journal replay ended without entries that are corrupt or were abandoned.
     JournalDamaged(ClientId),
-    /// Two clients call their machines the same, and both are there.
+    /// Two live clients on different hosts report the same machine-id.
     Namesakes(ClientId, ClientId),
     /// A client is being evicted because its file locks do not fit into this server's tables.
     FileLocksOverflow(ClientId),
-    /// A client has not done what it was asked to merge, or not as it must be done
-    /// ([`ErrorCode::Invalid`]), or was not heard of ([`ErrorCode::NotConnected`]).
+    /// A client failed a compaction, returned an invalid result ([`ErrorCode::Invalid`]), or
+    /// disconnected ([`ErrorCode::NotConnected`]).
     CompactionFailed(ClientId, ErrorCode),
-    /// It could not merge a run, because a block of it can't be read or is damaged.
+    /// A run cannot be compacted because one of its blocks is unreadable or corrupt.
     Unread(RunId, Error),
-    /// Its term is over, against its will.
+    /// The server lost its term.
     Deposed(Term, Loss),
-    /// It is durable that its term is over.
+    /// The end of the server's term is durable.
     Resigned(Term),
-    /// It does not take part.
+    /// The server cannot take part in elections, and stops.
     Refused(Refusal),
-    /// It has let go of its slot. In case of an error the disk does not show that.
+    /// The server released its slot. After an error the device does not show that.
     Stopped(BlockResult),
 }
 
-/// The latest events that nobody has asked for.
+impl ServerEvent {
+    /// The event's log level.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            ServerEvent::Elected(_) | ServerEvent::Up(_) => Level::Info,
+            ServerEvent::Serving(_)
+            | ServerEvent::Listening(..)
+            | ServerEvent::Down(..)
+            | ServerEvent::Left(_)
+            | ServerEvent::Replayed(..)
+            | ServerEvent::CompactionFailed(..)
+            | ServerEvent::Resigned(_)
+            | ServerEvent::Stopped(Ok(())) => Level::Notice,
+            ServerEvent::Evicted(_)
+            | ServerEvent::Namesakes(..)
+            | ServerEvent::FileLocksOverflow(_)
+            | ServerEvent::Unread(..)
+            | ServerEvent::Deposed(..) => Level::Warning,
+            ServerEvent::JournalUnread(..)
+            | ServerEvent::JournalDamaged(_)
+            | ServerEvent::Refused(_)
+            | ServerEvent::Stopped(Err(_)) => Level::Error,
+        }
+    }
+}
+
+impl fmt::Display for ServerEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            ServerEvent::Elected(term) => write!(f, "elected in term {term}"),
+            ServerEvent::Serving(term) => write!(f, "serves in term {term}"),
+            ServerEvent::Listening(term, at) => write!(f, "listens at {at} in term {term}"),
+            ServerEvent::Up(client) => write!(f, "client {client} is connected"),
+            ServerEvent::Down(client, end) => {
+                write!(f, "client {client} is not connected any more: ")?;
+                write_end(f, end)
+            }
+            ServerEvent::Left(client) => write!(f, "client {client} has left the volume"),
+            ServerEvent::Evicted(client) => write!(f, "client {client} is evicted"),
+            ServerEvent::Replayed(client, entries) => {
+                write!(f, "{entries} entries of the journal of client {client} are replayed")
+            }
+            ServerEvent::JournalUnread(client, blkno) => write!(
+                f,
+                "the journal of client {client} waits for block {blkno}, which cannot be read; \
+                 the client's locks stay held. Repair the device, or discard the client's last \
+                 syncs with outrider fenced PATH {client}"
+            ),
+            ServerEvent::JournalDamaged(client) => {
+                write!(f, "the journal of client {client} is corrupt: its last syncs are lost")
+            }
+            ServerEvent::Namesakes(one, other) => write!(
+                f,
+                "clients {one} and {other} run on two hosts with one machine-id, so a reboot of \
+                 one host does not prove that the other is fenced; give each cloned machine its \
+                 own id with systemd-machine-id-setup"
+            ),
+            ServerEvent::FileLocksOverflow(client) => {
+                write!(f, "evicting client {client}: the server's limit of file locks is reached")
+            }
+            ServerEvent::CompactionFailed(client, error) => {
+                write!(f, "a compaction by client {client} failed: {error}")
+            }
+            ServerEvent::Unread(run, error) => write!(
+                f,
+                "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
+                 all other runs are still compacted"
+            ),
+            ServerEvent::Deposed(term, loss) => {
+                write!(f, "deposed from term {term}: ")?;
+                write_loss(f, loss)
+            }
+            ServerEvent::Resigned(term) => {
+                write!(f, "resigned from term {term}; none of its I/O is still in flight")
+            }
+            ServerEvent::Refused(refusal) => write_refusal(f, refusal),
+            ServerEvent::Stopped(Ok(())) => f.write_str("stopped and released the slot"),
+            ServerEvent::Stopped(Err(error)) => write!(
+                f,
+                "stopped, but could not record that in the slot ({error:?}); the next start on \
+                 another host needs the fenced option"
+            ),
+        }
+    }
+}
+
+fn write_end(f: &mut fmt::Formatter<'_>, end: End) -> fmt::Result {
+    match end {
+        End::Closed => f.write_str("the connection was closed"),
+        End::Record(what) => write!(f, "invalid record ({what:?})"),
+        End::Malformed(what) => write!(f, "malformed message ({what:?})"),
+        End::Breach(what) => write!(f, "protocol violation ({what:?})"),
+        End::Silent => f.write_str("the connection timed out"),
+        End::Late => f.write_str("the greeting timed out"),
+        End::Refused { error, .. } => write!(f, "the client ended the session ({error})"),
+        End::Refusing(error) => write!(f, "the server ended the session ({error})"),
+        End::OldTerm(term) => write!(f, "term {term} is outdated"),
+        End::Replaced => f.write_str("it has opened a newer connection"),
+        End::Farewell => f.write_str("it has unmounted"),
+        End::Knocked => f.write_str("its reachability probe was answered"),
+        End::Dropped => f.write_str("the server closed the connection"),
+    }
+}
+
+fn write_loss(f: &mut fmt::Formatter<'_>, loss: Loss) -> fmt::Result {
+    match loss {
+        Loss::LeaseOver => f.write_str("the lease was not renewed in time"),
+        Loss::LaterClaim(term) => write!(f, "another server claims term {term}"),
+        Loss::Blind => f.write_str("the quorum slots cannot be read"),
+        Loss::Outnumbered(slot) => write!(f, "more clients can reach the server in slot {slot}"),
+        Loss::Outranked(term) => write!(f, "term {term} has already begun"),
+        Loss::Refused(_) => f.write_str("this server can no longer take part in elections"),
+    }
+}
+
+/// The drivers append the `fenced` option where it is the remedy, since they spell it differently.
+fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
+    match refusal {
+        Refusal::SlotInUse => f.write_str(
+            "the slot is in use on another host; stop that server, or give this one its own slot",
+        ),
+        Refusal::Unproven { host, .. } => write!(
+            f,
+            "the slot's previous server ran on another host ({:032x}), was not shut down cleanly \
+             and may still write; restart it there, or make sure that it is fenced",
+            u128::from_be_bytes(host.0)
+        ),
+        Refusal::Damaged => f.write_str(
+            "the slot's quorum block is corrupt; make sure that no other server uses the slot",
+        ),
+        Refusal::OutdatedConfig(generation) => write!(
+            f,
+            "the volume's servers were reconfigured (generation {generation}); restart this server"
+        ),
+        Refusal::RoundsExhausted => {
+            f.write_str("a quorum block holds an impossible election round; run outrider check")
+        }
+        Refusal::RootLost { confirmed: (term, confirmed), newest: (older, newest) } => write!(
+            f,
+            "the volume is corrupt: commit {confirmed} was confirmed in term {term}, but the \
+             newest readable root is that of commit {newest} in term {older}; outrider check \
+             shows what is left, and outrider tune --forget-commits continues from there"
+        ),
+        Refusal::VolumeGone => {
+            f.write_str("its device doesn't hold the volume any more; nothing was written there")
+        }
+    }
+}
+
+/// The most recent events that the driver has not polled.
 #[derive(Default)]
 pub(super) struct Events(Deque<ServerEvent, EVENTS>);
 

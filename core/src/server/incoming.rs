@@ -15,6 +15,7 @@ use super::events::ServerEvent;
 use super::locks::{Breach, parse_held};
 use super::members::{Member, Standing};
 use super::table::{Stage, Work};
+use super::trace::WorkStep;
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer,
@@ -23,6 +24,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{Incoming, ServerSessionsEvent, SessionId, Ticket};
+use crate::trace::TraceEvent;
 use heapless::Vec;
 use outrider_hal::{Instant, StreamId};
 
@@ -158,6 +160,8 @@ impl Server<'_> {
         let Incoming::Request(request) = incoming else {
             return self.on_answer(now, session, client);
         };
+        let kind = request.kind();
+        self.trace.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
         let answer = match request {
             ClientRequest::Transaction(_)
             | ClientRequest::Loan(_)
@@ -288,6 +292,7 @@ impl Server<'_> {
         // It is sent again to the next server, so it need not be to this one.
         self.sessions.recorded(session, ticket);
         slot.asked = Some((session, ticket));
+        self.trace_work(now, index, WorkStep::Queued);
         if compacts_nothing {
             self.forget_compactions(client);
         }

@@ -36,6 +36,7 @@ use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::node::More;
+use crate::trace::TraceEvent;
 use heapless::Vec;
 use outrider_hal::{Instant, StreamId};
 
@@ -134,6 +135,7 @@ impl Server<'_> {
         record: &LockRecord,
     ) -> Result<(), Breach> {
         let message = ToServer::parse(record).map_err(|_| Breach)?;
+        self.trace_lock_received(now, client, &message);
         let refusal = self.office.locks.server.handle_message(now, client, &message);
         if let Some(tell) = refusal.map_err(|_| Breach)? {
             self.office.locks.refuse_later(Refused { session, ticket, tell });
@@ -152,6 +154,7 @@ impl Server<'_> {
         client: ClientId,
         held: &Vec<Held, HELD_LOCKS_MAX>,
     ) -> Result<(), Breach> {
+        self.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
         let member = self.office.members.find(client).ok_or(Breach)?;
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(Breach) };
@@ -201,7 +204,11 @@ impl Server<'_> {
                 unreachable!("these are records")
             }
         };
-        self.sessions.request(session, &request).is_ok()
+        let is_sent = self.sessions.request(session, &request).is_ok();
+        if is_sent {
+            self.trace_lock_sent(session, message);
+        }
+        is_sent
     }
 
     pub(super) fn send_refusals(&mut self) {

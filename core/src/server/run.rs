@@ -52,6 +52,7 @@ use super::request::{Context, Halt, Progress};
 use super::table::{Slot as Place, Stage, Work};
 use super::term::{Claims, Office};
 use super::timers::Timer;
+use super::trace::WorkStep;
 use super::transfers::RETRIES_MAX;
 use super::{Phase, Server};
 use crate::error::{Error, Stop, Wait};
@@ -65,6 +66,7 @@ use crate::node::More;
 use crate::quorum::CheckToken;
 use crate::store::StoreEvent;
 use crate::store::gone::Gone;
+use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 
 /// Requests run in a step.
@@ -101,6 +103,7 @@ impl Server<'_> {
             slot.pins.begin(slot.id);
             self.office.table.hold(index);
             self.counters.held += 1;
+            self.trace_work(now, index, WorkStep::Throttled);
             return;
         }
         let lists = self.store.freed_lists();
@@ -197,6 +200,7 @@ impl Server<'_> {
 
     /// A request is answered when this commit is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
+        self.trace_work(now, index, WorkStep::Joined(commit));
         let slot = &mut self.office.table.slots[index];
         slot.stage = Stage::Joined(commit);
         let early = is_active(Mutant::AnswerBeforeDurable)
@@ -328,6 +332,7 @@ impl Server<'_> {
 
     /// Answers a request that was carried out, its commit being confirmed.
     pub(super) fn answer(&mut self, now: Instant, index: usize) {
+        self.trace_work(now, index, WorkStep::Done);
         let slot = &mut self.office.table.slots[index];
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
@@ -387,6 +392,7 @@ impl Server<'_> {
 
     /// Refuses a request, which has changed nothing.
     pub(super) fn refuse(&mut self, now: Instant, index: usize, error: ErrorCode) {
+        self.trace_work(now, index, WorkStep::Refused(error));
         let slot = &mut self.office.table.slots[index];
         self.store.cache.release(&mut slot.pins);
         slot.stage = Stage::Free;
@@ -433,7 +439,8 @@ impl Server<'_> {
             }
             let before = self.store.open_commit();
             more = self.store.step();
-            if before.is_some() && self.store.open_commit() != before {
+            if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
+                self.emit(now, TraceEvent::CommitStarted { commit });
                 let stable = self.office.members.stable(self.store.trees.next_seq);
                 self.office.course.stable_closed = stable;
                 self.stop_commit_timers();
@@ -441,10 +448,14 @@ impl Server<'_> {
             match self.store.poll_event() {
                 Some(StoreEvent::Loaded) => self.take_over(now),
                 Some(StoreEvent::Durable(commit)) => {
+                    self.emit(now, TraceEvent::CommitDurable { commit });
                     self.read_claims(now);
                     self.office.claims.commit = Some((commit, self.office.claims.begun));
                 }
-                Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => self.end_term(),
+                Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => {
+                    self.emit(now, TraceEvent::StoreFailed {});
+                    self.end_term();
+                }
                 None if more == More::No => return More::No,
                 None => {}
             }
@@ -498,6 +509,7 @@ impl Server<'_> {
 
     /// This commit may be answered: all that joined it are.
     fn confirm(&mut self, now: Instant, commit: CommitNo) {
+        self.emit(now, TraceEvent::CommitConfirmed { commit });
         self.store.confirm(commit);
         self.voter.commit_confirmed(commit);
         self.transfers.retries_left = RETRIES_MAX;

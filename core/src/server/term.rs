@@ -165,6 +165,7 @@ impl<'m> Server<'m> {
     /// Follows the election.
     pub(super) fn step_notices(&mut self, now: Instant) {
         while let Some(notice) = self.voter.poll_notice(now) {
+            self.trace_election(now);
             match notice {
                 // Who was told to stop has let go of the slot already.
                 Notice::Elected(_) if self.is_stopping => {}
@@ -192,7 +193,10 @@ impl<'m> Server<'m> {
                     self.events.push(ServerEvent::Stopped(result));
                     self.end_term();
                 }
-                Notice::Listening(term) => self.events.push(ServerEvent::Listening(term)),
+                Notice::Listening(term) => {
+                    let at = self.config.listen.unwrap_or(self.endpoint);
+                    self.events.push(ServerEvent::Listening(term, at));
+                }
                 Notice::Resigned(term) => self.events.push(ServerEvent::Resigned(term)),
             }
         }

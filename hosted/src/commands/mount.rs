@@ -30,9 +30,9 @@ use super::Failure;
 use super::ask::why_no_server;
 use super::device::{Image, system};
 use super::hold::{check_writable, hold};
+use super::log_options::LogOptions;
 use super::metrics::{Beside, Told};
 use super::remount::remount;
-use super::telling::Telling;
 use clap::Args;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{
@@ -53,6 +53,7 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::host::{clock_ms, machine};
 use outrider_hosted::last_word::LastWord;
+use outrider_hosted::log::{self, control};
 use outrider_hosted::memory::{keep_resident, measured_region, serve_reclaim, share_heap};
 use outrider_hosted::mount::{
     DataDevice, FrontEnd, Leave, LimitLog, MountOptions, NoServer, Piece,
@@ -112,6 +113,7 @@ const VALID_PART: u32 = 3;
 /// metrics=ADDRESS:PORT, to serve what outrider metrics shows at http://ADDRESS:PORT/metrics; a
 /// port alone is one of this host that no other reaches;
 /// verbose or quiet, to be told more than usual, or only of what goes wrong;
+/// log=FILTER, a filter as for outrider log-level, with + in place of each comma;
 /// snapshot, to read a copy of a volume that nobody uses, see below;
 /// nocache, to have the kernel ask each time, not remember until another host changes something;
 /// pagecache, to serve read(2) of all read-only opens from the kernel's page cache. This is faster
@@ -152,7 +154,7 @@ pub(crate) struct Options {
     #[arg(short = 'N', long, value_name = "NS")]
     namespace: Option<PathBuf>,
     #[command(flatten)]
-    telling: Telling,
+    logging: LogOptions,
     /// For mount(8): look whether it could be done.
     #[arg(long, hide = true)]
     fake: bool,
@@ -182,9 +184,12 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let list = options.options.join(",");
     let parsed = MountOptions::parse(&list, options.sloppy);
     let parsed = parsed.map_err(|error| Failure::new(error.to_string()))?;
-    options.telling.apply();
+    options.logging.apply();
     if let Some(least) = parsed.tells_from {
         tell_from(least);
+    }
+    if let Some(directives) = &parsed.log {
+        log::apply(directives);
     }
     if let Some(namespace) = &options.namespace {
         // The daemon starts here, where this program's file can be found, and enters by itself.
@@ -485,6 +490,8 @@ fn serve(options: &Options, parsed: &MountOptions, volume: &Super) -> Result<(),
         let pipe = io::stdout().as_fd().try_clone_to_owned();
         signals.watch_reader(pipe.map_err(failed)?);
     }
+    let dir = options.dir.canonicalize().map_err(failed)?.display().to_string();
+    control::serve(path, &control::Role::Mount(dir)).map_err(failed)?;
     let mut word = LastWord::new().map_err(failed)?;
     let (bell, over) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
     let access = if parsed.read_only { Access::ReadOnly } else { Access::ReadWrite };

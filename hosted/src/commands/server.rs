@@ -20,18 +20,18 @@
 use super::Failure;
 use super::device::{Image, system};
 use super::hold::{check_writable, hold, number};
+use super::log_options::LogOptions;
 use super::metrics::{Beside, parse_address};
 use super::occupied::QuorumBlocks;
-use super::telling::Telling;
 use super::{shutdown, size};
 use clap::Args;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::format::ClientId;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::{ClientId, Term};
 use outrider_core::net;
 use outrider_core::pump::PumpLimits;
-use outrider_core::quorum::{Exclusion, Loss, Refusal, Role, Timing, Trouble, Vouched};
+use outrider_core::quorum::{Exclusion, Refusal, Role, Timing, Trouble, Vouched};
 use outrider_core::server::{
     Fence, Server, ServerConfig, ServerEvent, ServerLimits, ServerTiming, StartError,
 };
@@ -41,11 +41,11 @@ use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fence::{Fencing, fencer, is_program};
 use outrider_hosted::host::{self, FileLock, SlotLock, lock_in_file, machine};
 use outrider_hosted::late_writes::held_for;
+use outrider_hosted::log::{self, Level, control, notice, to_system_log, warn};
 use outrider_hosted::memory::measured_region;
 use outrider_hosted::net::{TcpNetwork, allow_connections};
 use outrider_hosted::node::{HostedPump, Next, Owner, Runner};
 use outrider_hosted::pause::watch_or_tell;
-use outrider_hosted::report::{Level, tell, tell_at, to_system_log, warn};
 use outrider_hosted::service_manager;
 use outrider_hosted::signals::{Request, Signals};
 use outrider_hosted::text::plain;
@@ -100,7 +100,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_address)]
     metrics: Option<SocketAddr>,
     #[command(flatten)]
-    telling: Telling,
+    logging: LogOptions,
     /// Run without a witness: a server that was stopped may then answer from what it remembers.
     #[arg(long)]
     no_witness: bool,
@@ -147,7 +147,7 @@ type Node = Server<'static>;
 
 /// Serves; the status.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
-    options.telling.apply();
+    options.logging.apply();
     if options.log {
         to_system_log();
     }
@@ -206,7 +206,8 @@ fn serve(options: &Options) -> Result<(), Failure> {
     };
     let lifetime = IoLifetime::of(path, &volume);
     let config = config(options, &volume, exclusion, &lifetime)?;
-    lifetime.tell(path, slot);
+    lifetime.log(path, slot);
+    control::serve(path, &control::Role::Server(slot.number().into())).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
     let (bell, over) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
     let device = FileDevice::open(path, Access::ReadWrite, bell.clone());
@@ -342,7 +343,7 @@ impl IoLifetime {
     }
 
     /// Says how long it is if the volume doesn't, or nobody knows.
-    fn tell(&self, path: &Path, slot: Slot) {
+    fn log(&self, path: &Path, slot: Slot) {
         let (name, seconds) = (path.display(), self.longest().as_secs());
         let why = match self.device {
             Some(device) if device > self.volume => format!("{name} may hold writes so long"),
@@ -351,7 +352,7 @@ impl IoLifetime {
             }
             Some(_) | None => return,
         };
-        tell(&format!(
+        notice(&format!(
             "slot {slot}: what a dead mount could write to stays locked for {seconds} s without \
              proof that it is gone: {why}"
         ));
@@ -400,7 +401,7 @@ fn carve(
     let mut arena = Arena::new(region).map_err(full)?;
     let server = Server::carve(&mut arena, &limits, config).map_err(refused)?;
     let pump = HostedPump::new(server, device, network, BootClock, pump, &mut arena);
-    tell(&format!(
+    notice(&format!(
         "slot {}: memory {}: {} for a server of {} mounts, {} for {streams} connections",
         config.slot,
         size::show(bytes as u64),
@@ -457,7 +458,7 @@ fn attend(
             Some(Request::First) if shutdown::is_awaited(device) => {
                 waits = true;
                 let device = device.display();
-                tell(&format!(
+                notice(&format!(
                     "{device}: served until this host's mounts have left, as it shuts down"
                 ));
             }
@@ -580,8 +581,8 @@ struct Watch {
     /// It should accept connections, and can't.
     unheard: bool,
     listen_failures: u64,
-    /// The term that it listens in, until that is told.
-    listening: Option<Term>,
+    /// A `Listening` event, held back until the socket is open.
+    listening: Option<ServerEvent>,
     /// It has begun to vote.
     takes_part: bool,
     role: Role,
@@ -638,7 +639,7 @@ impl Owner<Node> for Watch {
         self.tell_lines();
         let news = self.news.take();
         if let Some(role) = news {
-            tell_at(Level::Info, &format!("slot {}: {}", self.slot, stands(role)));
+            log::info(&format!("slot {}: {}", self.slot, stands(role)));
         }
         if let Some(role) = news.filter(|_| !self.attached) {
             service_manager::stands(&stands(role));
@@ -675,103 +676,36 @@ impl Drop for Watch {
 impl Watch {
     fn tell_lines(&mut self) {
         for (level, line) in self.lines.drain(..) {
-            tell_at(level, &format!("slot {}: {line}", self.slot));
+            log::at(level, &format!("slot {}: {line}", self.slot));
         }
     }
 
     fn on_event(&mut self, event: ServerEvent) {
-        let mut level = Level::Notice;
-        let line = match event {
-            ServerEvent::Elected(term) => {
-                level = Level::Info;
-                format!("elected in term {term}")
-            }
-            ServerEvent::Serving(term) => format!("serves in term {term}"),
-            ServerEvent::Listening(term) => {
-                self.listening = Some(term);
+        let mut level = event.level();
+        match event {
+            ServerEvent::Listening(..) => {
+                self.listening = Some(event);
                 return;
             }
             ServerEvent::Up(client) => {
-                level = Level::Info;
                 self.connected.insert(client);
-                format!("client {client} is connected")
             }
-            ServerEvent::Down(client, end) => {
+            ServerEvent::Down(client, _) => {
                 self.connected.remove(&client);
-                format!("client {client} is not connected any more ({end:?})")
             }
-            ServerEvent::Left(client) => {
-                // One that was not heard any more is proven gone.
-                if self.connected.remove(&client) {
-                    level = Level::Info;
-                }
-                format!("client {client} has left the volume")
-            }
-            ServerEvent::Evicted(client) => {
-                level = Level::Warning;
-                format!("client {client} is evicted")
-            }
-            ServerEvent::Replayed(client, entries) => {
-                format!("{entries} entries of the journal of client {client} are replayed")
-            }
-            ServerEvent::JournalUnread(client, blkno) => {
-                level = Level::Error;
-                format!(
-                    "the journal of client {client} waits for block {blkno}, which cannot be read, \
-                     and so do its locks; mend the device, or give up what it has synced last with \
-                     outrider fenced PATH {client}"
-                )
-            }
-            ServerEvent::JournalDamaged(client) => {
-                level = Level::Error;
-                format!("the journal of client {client} is damaged: its last syncs are lost")
-            }
-            ServerEvent::FileLocksOverflow(client) => {
-                level = Level::Warning;
-                format!("evicting client {client}: the server's limit of file locks is reached")
-            }
-            ServerEvent::Namesakes(one, other) => {
-                level = Level::Warning;
-                format!(
-                    "clients {one} and {other} run on two hosts with one machine-id: a new boot of \
-                     either proves nothing of the other; give copied machines ids of their own \
-                     (systemd-machine-id-setup)"
-                )
-            }
-            ServerEvent::CompactionFailed(client, error) => {
-                format!("client {client} has not merged what it was asked to: {error}")
-            }
-            ServerEvent::Unread(run, error) => {
-                level = Level::Warning;
-                format!(
-                    "run {} can't be merged ({error:?}); what is in its other blocks can be read, \
-                     and all other runs are merged",
-                    run.0
-                )
-            }
-            ServerEvent::Deposed(term, loss) => {
-                level = Level::Warning;
-                format!("deposed from term {term}: {}", lost(loss))
-            }
-            ServerEvent::Resigned(term) => {
-                format!("resigned from term {term}: nothing of it is under way any more")
-            }
-            ServerEvent::Refused(refusal) => {
-                self.outcome.get_or_insert(Err(refused(refusal, self.slot)));
-                return;
-            }
+            // A client that leaves while connected has unmounted. Any other has been fenced.
+            ServerEvent::Left(client) if self.connected.remove(&client) => level = Level::Info,
             ServerEvent::Stopped(Ok(())) => {
                 self.outcome.get_or_insert(Ok(()));
-                "stopped".to_owned()
             }
-            ServerEvent::Stopped(Err(_)) => {
-                let what = "it was stopped, but could not write that into its slot: the next \
-                            start on another host needs --fenced";
-                self.outcome.get_or_insert(Err(what.to_owned()));
+            ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)) => {
+                let what = format!("slot {}: {event}{}", self.slot, fenced_hint(event));
+                self.outcome.get_or_insert(Err(what));
                 return;
             }
-        };
-        self.lines.push((level, line));
+            _ => {}
+        }
+        self.lines.push((level, event.to_string()));
     }
 
     /// Tells of what goes wrong when it begins, and when it is over.
@@ -784,25 +718,24 @@ impl Watch {
             self.lines.push((Level::Warning, unheard(self.endpoint)));
         }
         self.listen_failures = failures;
-        if let Some(term) = self.listening.take_if(|_| server.is_listening()) {
-            let line = format!("listens at {} in term {term}", self.endpoint);
-            self.lines.push((Level::Notice, line));
+        if let Some(event) = self.listening.take_if(|_| server.is_listening()) {
+            self.lines.push((event.level(), event.to_string()));
         }
         let trouble = server.voter().trouble();
         if trouble != self.trouble {
             let level = if trouble.is_some() { Level::Warning } else { Level::Notice };
             let line = match trouble {
-                None => "its trouble with the quorum blocks is over".to_owned(),
+                None => "the quorum blocks are usable again".to_owned(),
                 Some(Trouble::OwnWrite(error)) => {
-                    format!("its quorum block can't be written ({error:?}); it tries on")
+                    format!("cannot write this slot's quorum block ({error:?}); retrying")
                 }
                 Some(Trouble::Blind(slot)) if slot == self.slot => {
-                    "its quorum block can't be read or is damaged; a damaged one is written anew \
-                     when the longest lease is over, if nobody else can have used it"
+                    "this slot's quorum block is unreadable or corrupt; a corrupt block is \
+                     rewritten after the longest lease, if no other server can have used it"
                         .to_owned()
                 }
                 Some(Trouble::Blind(slot)) => format!(
-                    "the quorum block of slot {slot} can't be read or is damaged, so nobody can \
+                    "the quorum block of slot {slot} is unreadable or corrupt, so no leader can \
                      be elected; start that slot's server"
                 ),
             };
@@ -826,51 +759,12 @@ fn unheard(at: Endpoint) -> String {
     format!("can't listen at {at}, and tries again each second: {why}")
 }
 
-/// Why a term ended.
-fn lost(loss: Loss) -> String {
-    match loss {
-        Loss::LeaseOver => "its lease was not renewed in time".to_owned(),
-        Loss::LaterClaim(term) => format!("another claims term {term}"),
-        Loss::Blind => "it can't read the voters' blocks".to_owned(),
-        Loss::Outnumbered(slot) => format!("more mounts reach the server of slot {slot}"),
-        Loss::Outranked(term) => format!("term {term} has begun already"),
-        Loss::Refused(_) => "it takes no part any more".to_owned(),
-    }
-}
-
-/// Why it doesn't take part, and what to do.
-fn refused(refusal: Refusal, slot: Slot) -> String {
-    match refusal {
-        Refusal::SlotInUse => format!(
-            "slot {slot} is in use on another host; stop that server, or give this one a slot of \
-             its own"
-        ),
-        Refusal::Unproven { incarnation, .. } => {
-            let id = u128::from_be_bytes(incarnation.0);
-            format!(
-                "the last server in slot {slot} ran on another host and was not stopped in good \
-                 order; start it there again, or, if that host is gone for good, start outrider \
-                 server here with --fenced {id:032x}"
-            )
-        }
-        Refusal::Damaged => format!(
-            "the block of slot {slot} is damaged; if no other server of that slot is there any \
-             more, start outrider server with --fenced any"
-        ),
-        Refusal::OutdatedConfig(generation) => format!(
-            "the volume's servers were configured anew (generation {generation}); start it again"
-        ),
-        Refusal::RoundsExhausted => {
-            "the quorum blocks name a round that can't have been; outrider check says more"
-                .to_owned()
-        }
-        Refusal::RootLost { confirmed: (term, confirmed), newest: (older, newest) } => format!(
-            "commit {confirmed} was confirmed in term {term}, and the newest root that can be read \
-             is that of commit {newest} in term {older}: the volume is damaged; outrider check \
-             says what is left, and outrider tune --forget-commits goes on from there"
-        ),
-        Refusal::VolumeGone => {
-            "its device doesn't hold the volume any more; nothing was written there".to_owned()
-        }
-    }
+/// The end of a refusal's message, if `--fenced` is the remedy.
+fn fenced_hint(event: ServerEvent) -> String {
+    let id = match event {
+        ServerEvent::Refused(Refusal::Unproven { incarnation, .. }) => host::show_id(incarnation.0),
+        ServerEvent::Refused(Refusal::Damaged) => "any".to_owned(),
+        _ => return String::new(),
+    };
+    format!(" and start outrider server with --fenced {id}")
 }

@@ -65,7 +65,9 @@ fn the_mount_options_on_the_page_are_understood() {
     for option in options {
         let typed =
             option.replace("=NR", "=1").replace("SECONDS", "5").replace("ADDRESS:PORT", "9477");
-        let list = typed.replace("fence=PROGRAM", "quorum_slot_nr=1,fence=/bin/true");
+        let list = typed
+            .replace("FILTER", "debug")
+            .replace("fence=PROGRAM", "quorum_slot_nr=1,fence=/bin/true");
         assert!(MountOptions::parse(&list, false).is_ok(), "{list}");
     }
 }

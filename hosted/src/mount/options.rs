@@ -7,7 +7,7 @@
 //!
 //! What this module deliberately doesn't know: who acts on it.
 
-use crate::report::Level;
+use crate::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -77,6 +77,8 @@ pub struct MountOptions {
     pub metrics: Option<SocketAddr>,
     /// The least that is told, if that is said.
     pub tells_from: Option<Level>,
+    /// The log filter, applied after `verbose` or `quiet`.
+    pub log: Option<Directives>,
 }
 
 impl Default for MountOptions {
@@ -106,6 +108,7 @@ impl Default for MountOptions {
             idmap: false,
             metrics: None,
             tells_from: None,
+            log: None,
         }
     }
 }
@@ -270,6 +273,10 @@ impl MountOptions {
             ("noidmap", None) => self.idmap = false,
             ("verbose", None) => self.tells_from = Some(Level::Info),
             ("quiet", None) => self.tells_from = Some(Level::Warning),
+            ("log", value) => {
+                let more = self.log.unwrap_or_default().and(value.unwrap_or_default());
+                self.log = Some(more.map_err(|_| wrong())?);
+            }
             ("noserver", Some(value)) => self.no_server = Some(no_server(value).ok_or_else(wrong)?),
             ("quorum_slot_nr", Some(value)) => {
                 let slot = value.parse().ok().and_then(Slot::new);
@@ -334,7 +341,7 @@ fn no_server(value: &str) -> Option<NoServer> {
 #[cfg(test)]
 mod tests {
     use super::{MountOptions, NoServer, OptionError};
-    use crate::report::Level;
+    use crate::log::Level;
     use outrider_core::format::quorum::Slot;
     use std::time::Duration;
 
@@ -368,6 +375,15 @@ mod tests {
             assert_eq!(parse(list).unwrap().tells_from, expected, "{list}");
         }
         assert!(parse("quiet=1").is_err());
+    }
+
+    #[test]
+    fn log_options_accumulate_and_are_validated() {
+        let parsed = parse("log=lock=trace+info,ro,log=net=debug").unwrap();
+        assert_eq!(parsed.log.unwrap().to_string(), "info,lock=trace,net=debug");
+        for wrong in ["log", "log=", "log=loud", "log=locks=debug"] {
+            assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
+        }
     }
 
     #[test]

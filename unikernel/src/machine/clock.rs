@@ -1,15 +1,15 @@
-//! The clock: the time stamp counter, corrected by what the real-time clock proves it has missed.
+//! The clock: the TSC, plus the time that the RTC proves it has missed.
 //!
 //! ```text
 //! Measurement::start -> (other work) -> MachineClock::new -> (other work) -> settle
 //!                                       good to a percent                    good to 1/500
 //! ```
 //!
-//! * Never goes backwards, not when its rate is settled either.
-//! * The rate that a node lives by was found twice, by measurements that agree. The machine is
-//!   brought up while they go on: only what is left of a measurement's time is waited for.
-//! * The real-time clock is read at most once in [`RTC_INTERVAL`] of counted time, because each of
-//!   its registers costs an exit to the emulator.
+//! * The clock is monotonic, also when its calibration changes.
+//! * The final frequency comes from two measurements that agree. Boot continues while they run, so
+//!   only the rest of a measurement's window is waited for.
+//! * The RTC is read at most once in [`RTC_INTERVAL`] of TSC time, because each register access is
+//!   a VM exit.
 
 use super::cpu::{inb, outb, tsc};
 use super::interrupts::{arm_timer, timer_ticks};
@@ -19,14 +19,14 @@ use core::time::Duration;
 use outrider_hal::{Clock, Instant};
 use outrider_unikernel::time::{PIT_HERTZ, Pauses, RtcRegisters, Scale, pit_ticks};
 
-/// Counted time between two looks at the real-time clock, at least.
+/// The minimum TSC time between two RTC reads.
 const RTC_INTERVAL: Duration = Duration::from_millis(16);
-/// Once the real-time clock's phase is known this well, idle machines need not wake to learn it.
+/// Once the RTC's phase is known this well, an idle machine stops waking up to refine it.
 const PHASE_KNOWN: Duration = Duration::from_millis(50);
-/// After this long, the phase is taken as it is.
+/// After this time the phase estimate is accepted as it is.
 const PHASE_EFFORT: Duration = Duration::from_secs(3);
-/// What was missed is worth a line in the log from here on. Less is drift between the clocks.
-const PAUSE_WORTH_TELLING: Duration = Duration::from_millis(200);
+/// Pauses from this length on are logged. Shorter ones are drift between the clocks.
+const PAUSE_LOGGED_MIN: Duration = Duration::from_millis(200);
 
 /// The machine's clock.
 pub(crate) struct MachineClock {
@@ -35,7 +35,7 @@ pub(crate) struct MachineClock {
     /// Ticks of the timer, and of the counter in the same time.
     timer_rate: (u64, u64),
     scale: Scale,
-    /// What the counter showed when the clock, without what was missed, showed `start_nanos`.
+    /// The TSC value at which the clock, without missed time, read `start_nanos`.
     start_ticks: u64,
     start_nanos: u64,
     missed: Duration,
@@ -45,19 +45,19 @@ pub(crate) struct MachineClock {
     rtc_read_nanos: u64,
 }
 
-/// How fast the counter and the timer run, and who said so.
+/// The frequencies of the TSC and the APIC timer.
 pub(crate) struct Rates {
     /// Ticks of the counter in a second.
     pub(crate) counter_hertz: u64,
     /// Ticks of the local APIC's timer in a second.
     pub(crate) timer_hertz: u64,
-    /// Where the counter's rate is from.
+    /// The source of the TSC frequency.
     pub(crate) source: &'static str,
 }
 
 impl MachineClock {
-    /// Starts the clock at zero, at a rate that is good enough to wait by; `None` when nothing on
-    /// this machine tells how fast its counter runs.
+    /// Starts the clock at zero, with a rough frequency that is good enough for timeouts. `None` if
+    /// the TSC frequency cannot be determined.
     pub(crate) fn new(measurement: Measurement) -> Option<MachineClock> {
         let last = measurement.sample_after(FIRST_WINDOW_MICROS, None)?;
         let first = &measurement.first;
@@ -72,13 +72,13 @@ impl MachineClock {
             start_nanos: 0,
             missed: Duration::ZERO,
             pauses: Pauses::default(),
-            rtc_start: read_rtc_patiently(),
+            rtc_start: read_rtc_retrying(),
             rtc_read_nanos: 0,
         })
     }
 
-    /// Goes on at a rate that two measurements agree about, the second since the first's start: the
-    /// later this is called, the better it is, and the less is waited. `None` when none agree.
+    /// Switches to a frequency on which two measurements agree. The second runs from the start of
+    /// the first, so a later call is more exact and waits less. `None` if no two agree.
     pub(crate) fn settle(&mut self) -> Option<Rates> {
         /// Measurements that may disagree with the one before.
         const TRIES: u32 = 8;
@@ -97,7 +97,7 @@ impl MachineClock {
         None
     }
 
-    /// Goes on at this rate.
+    /// Switches to this frequency.
     fn run_at(&mut self, counter_hertz: u64) -> Option<()> {
         let ticks = tsc();
         self.start_nanos += self.scale.nanos(ticks.saturating_sub(self.start_ticks));
@@ -112,20 +112,20 @@ impl MachineClock {
         timer * self.counter_hertz / counter.max(1)
     }
 
-    /// Whether pauses can be noticed at all.
+    /// Whether there is an RTC, without which pauses cannot be detected.
     pub(crate) fn has_rtc(&self) -> bool {
         self.rtc_start.is_some()
     }
 
-    /// Whether as much time has passed here as on the real-time clock, as far as that can tell.
+    /// Whether this clock and the RTC agree on the elapsed time, within the RTC's resolution.
     pub(crate) fn agrees_with_rtc(&mut self) -> bool {
-        /// The real-time clock's step, and some time to come here.
+        /// The RTC's resolution, plus some time to get here.
         const SLACK: Duration = Duration::from_millis(1200);
         let Some(start) = self.rtc_start else {
             return true;
         };
         let now = Duration::from_nanos(self.now().0);
-        read_rtc_patiently().is_some_and(|seconds| {
+        read_rtc_retrying().is_some_and(|seconds| {
             now.abs_diff(Duration::from_secs(seconds.saturating_sub(start))) <= SLACK
         })
     }
@@ -141,23 +141,23 @@ impl MachineClock {
         counted.saturating_add(self.missed.as_nanos() as u64)
     }
 
-    fn look_at_rtc(&mut self, now: u64) -> u64 {
+    fn sync_with_rtc(&mut self, now: u64) -> u64 {
         self.rtc_read_nanos = now;
         let Some(seconds) = read_rtc() else {
             return now;
         };
         let behind = self.pauses.behind(now, seconds);
         self.missed += behind;
-        if behind >= PAUSE_WORTH_TELLING {
+        if behind >= PAUSE_LOGGED_MIN {
             let (missed, total) = (behind.as_millis() as u64, self.missed.as_millis() as u64);
-            warning!("clock: the machine stood still for {} ms, {} in all", missed, total);
+            warning!("clock: the machine was paused for {} ms, {} ms in total", missed, total);
         }
         let now = now.saturating_add(behind.as_nanos() as u64);
         self.rtc_read_nanos = now;
         now
     }
 
-    /// How long the machine may sleep at most, by the clock's needs.
+    /// The longest halt that the clock allows.
     pub(crate) fn longest_sleep(&self) -> Duration {
         let learning = self.has_rtc()
             && self.pauses.uncertainty() > PHASE_KNOWN
@@ -165,7 +165,7 @@ impl MachineClock {
         if learning { RTC_INTERVAL } else { Duration::from_secs(1) }
     }
 
-    /// Makes the timer interrupt after this long; earlier when it is very long.
+    /// Arms the timer. It fires early if the duration exceeds its range.
     pub(crate) fn arm(&self, after: Duration) {
         let ticks = after.as_nanos() * u128::from(self.timer_hertz()) / 1_000_000_000;
         arm_timer(u32::try_from(ticks).unwrap_or(u32::MAX));
@@ -178,14 +178,14 @@ impl Clock for MachineClock {
         if self.has_rtc()
             && now.saturating_sub(self.rtc_read_nanos) >= RTC_INTERVAL.as_nanos() as u64
         {
-            now = self.look_at_rtc(now);
+            now = self.sync_with_rtc(now);
         }
-        super::log::stamp(now / 1000);
+        super::trace::set_micros(now / 1000);
         Instant(now)
     }
 }
 
-/// Asks the processor how fast its counter runs: the hypervisor's leaf, or Intel's.
+/// The TSC frequency from CPUID: the hypervisor's leaf, or Intel's.
 fn counter_hertz_from_cpuid() -> Option<(u64, &'static str)> {
     const HYPERVISOR: u32 = 0x4000_0000;
     if __cpuid(1).ecx >> 31 != 0 && __cpuid(HYPERVISOR).eax >= HYPERVISOR + 0x10 {
@@ -205,15 +205,15 @@ fn counter_hertz_from_cpuid() -> Option<(u64, &'static str)> {
     None
 }
 
-/// Time of a measurement that only has to be good enough to wait by.
+/// The window of the first, rough measurement.
 const FIRST_WINDOW_MICROS: u64 = 3_000;
-/// Time of one that lasts.
+/// The window of the final measurement.
 const WINDOW_MICROS: u64 = 10_000;
 
-/// A measurement of the rates that has begun.
+/// A frequency measurement in progress.
 pub(crate) struct Measurement {
     first: Sample,
-    /// Rate of the counter, where the processor tells, and who says so.
+    /// The TSC frequency and its source, if CPUID gives it.
     known: Option<(u64, &'static str)>,
 }
 
@@ -225,19 +225,19 @@ impl Measurement {
         Some(Measurement { first: sample()?, known: counter_hertz_from_cpuid() })
     }
 
-    /// Looks at the timers as soon as the start was so long ago; `None` when they don't move.
-    /// `expected` is what the counter's rate is thought to be.
+    /// Samples the timers once `micros` have passed since the start. `None` if they do not advance.
+    /// `expected` is the assumed TSC frequency.
     fn sample_after(&self, micros: u64, expected: Option<u64>) -> Option<Sample> {
-        const LOOKS: u32 = 1_000_000;
+        const POLLS: u32 = 1_000_000;
         let reached = |sample: &Sample| match self.known {
             Some((hertz, _)) => sample.counter - self.first.counter >= hertz / 1_000_000 * micros,
             None => self.pit_ticks(sample, expected) >= PIT_HERTZ * micros / 1_000_000,
         };
-        (0..LOOKS).find_map(|_| sample().filter(reached))
+        (0..POLLS).find_map(|_| sample().filter(reached))
     }
 
-    /// Ticks of the interval timer since the start. Without `expected`, wrong when the host held
-    /// the machine up for so long that the interval timer came round.
+    /// PIT ticks since the start. Without `expected`, the result is wrong if the host stalled the
+    /// guest for so long that the PIT wrapped.
     fn pit_ticks(&self, sample: &Sample, expected: Option<u64>) -> u64 {
         let passed = self.first.pit.wrapping_sub(sample.pit).into();
         let ticks = sample.counter - self.first.counter;
@@ -261,7 +261,7 @@ struct Sample {
     pit: u16,
 }
 
-/// Counts channel 0 of the interval timer down from its end once. It interrupts nobody.
+/// Starts a one-shot countdown of PIT channel 0 from its maximum. Its interrupt is masked.
 fn start_pit() {
     outb(0x43, 0x30);
     outb(0x40, 0xff);
@@ -291,9 +291,9 @@ fn sample() -> Option<Sample> {
     best.map(|(_, sample)| sample)
 }
 
-/// Reads the real-time clock as soon as it shows something; `None` when there is none.
-fn read_rtc_patiently() -> Option<u64> {
-    // An update takes two milliseconds at most; a look takes a microsecond at least.
+/// Reads the RTC, retrying during an update. `None` if there is no RTC.
+fn read_rtc_retrying() -> Option<u64> {
+    // An update takes at most two milliseconds, and a read at least one microsecond.
     (0..10_000).find_map(|_| read_rtc())
 }
 
@@ -309,7 +309,7 @@ fn read_rtc() -> Option<u64> {
     }
     let fields = [0, 2, 4, 7, 8, 9].map(register);
     let mode = register(11);
-    // A second that has changed meanwhile may have changed the rest as well.
+    // If the second has changed, the other fields may have changed too.
     if register(0) != fields[0] {
         return None;
     }

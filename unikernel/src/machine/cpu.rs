@@ -1,4 +1,4 @@
-//! The few instructions that Rust has no words for.
+//! Wrappers for x86 instructions.
 
 use core::arch::asm;
 
@@ -44,7 +44,7 @@ pub(crate) fn outl(port: u16, value: u32) {
     unsafe { asm!("out dx, eax", in("dx") port, in("eax") value, options(nomem, nostack)) };
 }
 
-/// The address whose access faulted last.
+/// The address of the last page fault (CR2).
 pub(crate) fn fault_address() -> u64 {
     let value: u64;
     // SAFETY: reading CR2 has no effect.
@@ -52,22 +52,22 @@ pub(crate) fn fault_address() -> u64 {
     value
 }
 
-/// The time stamp counter, not read before the instructions ahead of it are done.
+/// Reads the TSC after all earlier instructions have completed.
 pub(crate) fn tsc() -> u64 {
     let (low, high): (u32, u32);
-    // SAFETY: every processor of long mode has it, and nothing forbids it at ring 0.
+    // SAFETY: every 64-bit CPU has RDTSC, and it is always allowed in ring 0.
     unsafe { asm!("lfence", "rdtsc", out("eax") low, out("edx") high, options(nomem, nostack)) };
     u64::from(high) << 32 | u64::from(low)
 }
 
-/// Waits for an interrupt, with interrupts enabled only meanwhile. One that has become pending
-/// before ends the wait at once: `sti` takes effect after the instruction that follows it.
+/// Halts with interrupts enabled until one arrives. An interrupt that is already pending ends the
+/// halt at once, because `sti` takes effect after the next instruction.
 pub(crate) fn wait_for_interrupt() {
-    // SAFETY: the handlers run on stacks of their own and touch no memory of Rust's.
+    // SAFETY: the handlers run on their own stacks and touch no Rust memory.
     unsafe { asm!("sti", "hlt", "cli", options(nostack)) };
 }
 
-/// Stops for ever.
+/// Halts permanently.
 pub(crate) fn halt() -> ! {
     loop {
         // SAFETY: with interrupts off, nothing runs any more.
@@ -75,7 +75,7 @@ pub(crate) fn halt() -> ! {
     }
 }
 
-/// Resets the machine: a fault that can't be delivered.
+/// Resets the machine by a triple fault.
 pub(crate) fn triple_fault() -> ! {
     let none = [0u8; 10];
     // SAFETY: nothing is expected to work afterwards.

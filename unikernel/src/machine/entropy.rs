@@ -1,6 +1,6 @@
-//! Unpredictable bytes: from the processor, or from a virtio device, never from anything else.
+//! Entropy, from the CPU or a virtio device only.
 //!
-//! Each request goes to the source anew. A generator seeded once would repeat itself in two
+//! Every request reads the source. A generator that was seeded once would repeat its output in two
 //! machines resumed from one snapshot.
 
 use crate::virtio::{Dma, Transport};
@@ -21,8 +21,8 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// The best source of this machine; `device` is its virtio entropy device, if it has one.
-    /// `None` when there is no source, or the one there is doesn't work.
+    /// The best available source. `device` is the virtio entropy device, if any. `None` if there is
+    /// no source or it does not work.
     pub(crate) fn find(device: Option<Transport>) -> Option<Source> {
         let mut source = if __cpuid(0).eax >= 7 && __cpuid_count(7, 0).ebx >> 18 & 1 != 0 {
             Source::Seed
@@ -31,7 +31,7 @@ impl Source {
         } else {
             Source::Device(VirtIORng::new(device?).ok()?)
         };
-        // A source that says the same twice is broken; some processors' were.
+        // A source that repeats its output is broken, as it was on some CPUs.
         let mut samples = [[0u8; 16]; 2];
         for sample in &mut samples {
             source.try_fill(sample)?;
@@ -39,7 +39,7 @@ impl Source {
         (samples[0] != samples[1]).then_some(source)
     }
 
-    /// What the source is called.
+    /// The name of the source.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Source::Seed => "rdseed",
@@ -74,7 +74,7 @@ impl Entropy for Source {
 }
 
 fn fill_words(bytes: &mut [u8], word: fn() -> Option<u64>) -> Option<()> {
-    /// RDSEED runs dry when asked quickly; it recovers within microseconds.
+    /// RDSEED fails when it is read too fast, and recovers within microseconds.
     const TRIES: u32 = 10_000;
     for chunk in bytes.chunks_mut(8) {
         let word = (0..TRIES).find_map(|_| {

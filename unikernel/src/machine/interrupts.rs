@@ -1,18 +1,22 @@
-//! The interrupt controllers, used for one thing: to end a HLT.
+//! The interrupt controllers. Interrupts serve only to end a HLT.
 //!
-//! * All device interrupts and the timer have one vector, whose handler only acknowledges it at the
-//!   local APIC; nobody has to know which device is wired to which pin.
-//! * Pins are edge-triggered, so a device whose interrupt has not been acknowledged yet can't
-//!   interrupt again and again. In return the loop must see every device's interrupt status at zero
-//!   before it sleeps, or a shared pin stays high and the next edge never comes.
+//! * All devices and the timer share one vector, whose handler only sends EOI to the local APIC. So
+//!   the routing of devices to pins need not be known.
+//! * Pins are edge-triggered, so an unacknowledged device cannot cause an interrupt storm. In
+//!   return the event loop must see every device's interrupt status at zero before it halts.
+//!   Otherwise a shared pin stays high and no further edge arrives.
 
 use super::cpu::outb;
 use super::paging::map_device;
-use super::traps::{INTERRUPT_VECTOR, SPURIOUS_VECTOR};
 use core::ptr::{read_volatile, write_volatile};
 
+/// The vector of the timer and of all devices.
+pub(crate) const INTERRUPT_VECTOR: u8 = 0x30;
+/// The local APIC's vector for spurious interrupts.
+pub(crate) const SPURIOUS_VECTOR: u8 = 0xff;
+
 const APIC: u64 = 0xfee0_0000;
-/// The register whose write ends the interrupt being served.
+/// The end-of-interrupt register.
 pub(crate) const APIC_EOI: u32 = 0xfee0_00b0;
 const APIC_SPURIOUS: u64 = 0xf0;
 const APIC_TIMER: u64 = 0x320;
@@ -23,10 +27,10 @@ const APIC_MASKED: u32 = 1 << 16;
 const APIC_ENABLE: u32 = 1 << 8;
 const DIVIDE_BY_16: u32 = 3;
 
-/// Where I/O APICs are: every machine has the first, a microvm with ACPI a second.
+/// I/O APIC addresses. Every machine has the first, and a microvm with ACPI the second.
 const IO_APICS: [u64; 2] = [0xfec0_0000, 0xfec1_0000];
 const IO_APIC_VERSION: u32 = 1;
-/// The timer of 1981 (pins 0 and 2) and the keyboard (1) are not wanted.
+/// The PIT (pins 0 and 2) and the keyboard (pin 1) stay masked.
 const FIRST_PIN: u32 = 3;
 
 fn apic_read(register: u64) -> u32 {
@@ -41,7 +45,7 @@ fn apic_write(register: u64, value: u32) {
 
 /// Sets the controllers up. `false` when their registers can't be mapped.
 pub(crate) fn init() -> bool {
-    // The controllers of 1976: off.
+    // Mask the legacy 8259 PICs.
     outb(0x21, 0xff);
     outb(0xa1, 0xff);
     if map_device(APIC, 4096).is_err() {
@@ -59,7 +63,7 @@ pub(crate) fn init() -> bool {
     })
 }
 
-/// Sends each pin of the I/O APIC, if there is one, to this processor, edge-triggered.
+/// Routes each pin of the I/O APIC, if it exists, to this CPU, edge-triggered.
 fn route_pins(base: u64) {
     let access = |register: u32, value: Option<u32>| {
         // SAFETY: the two registers of the I/O APIC (or of nothing) are mapped by `init`; they
@@ -75,7 +79,7 @@ fn route_pins(base: u64) {
     };
     let version = access(IO_APIC_VERSION, None);
     let last_pin = version >> 16 & 0xff;
-    // Where nothing answers, all bits read the same.
+    // An absent device reads as all zeros or all ones.
     if version == 0 || version == u32::MAX || last_pin > 239 {
         return;
     }

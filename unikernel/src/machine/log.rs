@@ -1,31 +1,38 @@
-//! The log: a line on the console for each thing, with the time since the start, and how much it
-//! matters.
+//! The operator's log: text lines on the console, each with the time since boot and a level.
+//!
+//! Each line also goes into the trace ring, where it gives the debug events their context.
 
 use super::serial::say;
+use super::trace;
 use core::fmt::Arguments;
-use core::sync::atomic::{AtomicU64, Ordering};
+use defmt::Display2Format;
+use outrider_core::trace::Level;
 
-static MICROS: AtomicU64 = AtomicU64::new(0);
-
-/// Sets the time that the lines from now on bear: microseconds since the clock's start.
-pub(crate) fn stamp(micros: u64) {
-    MICROS.store(micros, Ordering::Relaxed);
+/// Logs a line. The console shows errors and warnings as `WARN`, and all else as `INFO`.
+pub(crate) fn line(level: Level, message: Arguments<'_>) {
+    let label = if level <= Level::Warning {
+        defmt::warn!("{}", Display2Format(&message));
+        "WARN"
+    } else {
+        defmt::info!("{}", Display2Format(&message));
+        "INFO"
+    };
+    let micros = trace::micros();
+    say!("{}.{:06} {label} {message}", micros / 1_000_000, micros % 1_000_000);
 }
 
-/// Writes a line.
-pub(crate) fn line(matters: &str, what: Arguments<'_>) {
-    let micros = MICROS.load(Ordering::Relaxed);
-    say!("{}.{:06} {matters} {what}", micros / 1_000_000, micros % 1_000_000);
-}
-
-/// Says what happens.
+/// Logs a routine event.
 macro_rules! info {
-    ($($arg:tt)*) => { $crate::machine::log::line("INFO", format_args!($($arg)*)) };
+    ($($arg:tt)*) => {
+        $crate::machine::log::line(outrider_core::trace::Level::Info, format_args!($($arg)*))
+    };
 }
 
-/// Says what an operator may have to look at.
+/// Logs a condition that an operator should look at.
 macro_rules! warning {
-    ($($arg:tt)*) => { $crate::machine::log::line("WARN", format_args!($($arg)*)) };
+    ($($arg:tt)*) => {
+        $crate::machine::log::line(outrider_core::trace::Level::Warning, format_args!($($arg)*))
+    };
 }
 
 pub(crate) use {info, warning};

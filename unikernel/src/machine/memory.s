@@ -1,7 +1,7 @@
-# memcpy and its kin, which the compiler takes for granted. In assembly, so that no compiler can
-# recognise a loop in them and turn it into a call of itself. SSE2, sixteen bytes at a time: faster
-# than string instructions under an emulator, and close to them elsewhere. memset, which most memory
-# meets once at the start, goes by sixty-four.
+# memcpy and the other routines that the compiler expects. They are in assembly so that the compiler
+# cannot turn one of their loops into a call of itself. They use SSE2, 16 bytes at a time, which is
+# faster than string instructions under emulation and close to them on hardware. memset, which
+# clears most of memory at startup, writes 64 bytes at a time.
 
     .section .text.memory, "ax", @progbits
     .code64

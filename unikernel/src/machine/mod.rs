@@ -1,6 +1,6 @@
-//! The processor and the parts of a PC that every machine has.
+//! The CPU and the standard PC devices.
 //!
-//! What is unsafe about running without an operating system is in here and in `virtio`.
+//! The unsafe code of the image is in this module and in `virtio`.
 
 pub(crate) mod clock;
 pub(crate) mod cpu;
@@ -11,4 +11,5 @@ pub(crate) mod log;
 pub(crate) mod paging;
 pub(crate) mod power;
 pub(crate) mod serial;
+pub(crate) mod trace;
 pub(crate) mod traps;

@@ -1,6 +1,6 @@
-//! The page tables: memory is where it is, and every page has no more rights than it needs.
+//! The page tables: an identity mapping with the least permissions for each page.
 //!
-//! | what | rights |
+//! | what | access |
 //! |---|---|
 //! | page 0 and the rest of the first mebibyte, guard pages, everything not named here | none |
 //! | the image's code | read, execute |
@@ -9,8 +9,8 @@
 //! | device registers, mapped one by one when a device is found | read, write, not cached |
 //!
 //! * No page can be both written and executed.
-//! * Tables, and the rings of the devices, come from a pool that is reserved before the rest of
-//!   memory is handed out, and never grows.
+//! * Page tables and device rings come from a fixed pool, which is reserved before the rest of
+//!   memory is handed out.
 
 use core::arch::asm;
 use outrider_unikernel::pvh::{Area, PAGE_BYTES};
@@ -30,27 +30,27 @@ const POOL_PAGES: u64 = 64;
 /// Highest address that four levels of tables can map identically.
 const ADDRESS_END: u64 = 1 << 46;
 
-/// What may be done with a page.
+/// The permissions of a page.
 #[derive(Clone, Copy)]
-enum Rights {
+enum Access {
     Execute,
     Read,
     Write,
     Device,
 }
 
-impl Rights {
+impl Access {
     fn bits(self) -> u64 {
         match self {
-            Rights::Execute => PRESENT,
-            Rights::Read => PRESENT | NO_EXECUTE,
-            Rights::Write => PRESENT | WRITE | NO_EXECUTE,
-            Rights::Device => PRESENT | WRITE | NO_EXECUTE | UNCACHED,
+            Access::Execute => PRESENT,
+            Access::Read => PRESENT | NO_EXECUTE,
+            Access::Write => PRESENT | WRITE | NO_EXECUTE,
+            Access::Device => PRESENT | WRITE | NO_EXECUTE | UNCACHED,
         }
     }
 }
 
-/// The tables, and the pages they grow from.
+/// The page tables and their pool of pages.
 struct Tables {
     root: u64,
     pool: Area,
@@ -63,13 +63,13 @@ static TABLES: Mutex<Tables> = Mutex::new(Tables { root: 0, pool: Area { start: 
 pub(crate) struct MapError;
 
 impl Tables {
-    /// Takes zeroed pages that follow each other.
+    /// Allocates contiguous zeroed pages.
     fn pages(&mut self, count: u64) -> Result<u64, MapError> {
         let start = self.pool.start;
         let bytes = count.checked_mul(PAGE_BYTES).ok_or(MapError)?;
         let end = start.checked_add(bytes).filter(|&end| end <= self.pool.end).ok_or(MapError)?;
         self.pool.start = end;
-        // SAFETY: the pool is usable memory, mapped now and later, that is given away only here.
+        // SAFETY: the pool is usable memory that stays mapped, and is handed out only here.
         unsafe { core::ptr::write_bytes(start as *mut u8, 0, bytes as usize) };
         Ok(start)
     }
@@ -97,8 +97,8 @@ impl Tables {
         }
     }
 
-    /// Maps whole pages, large ones where they fit. What is mapped already stays as it is.
-    fn map(&mut self, area: Area, rights: Rights) -> Result<(), MapError> {
+    /// Maps whole pages, using large ones where they fit. Existing mappings are kept.
+    fn map(&mut self, area: Area, access: Access) -> Result<(), MapError> {
         if area.end > ADDRESS_END {
             return Err(MapError);
         }
@@ -110,7 +110,7 @@ impl Tables {
             if let Some(entry) = self.entry(addr, level)?
                 && *entry == 0
             {
-                *entry = addr | rights.bits() | extra;
+                *entry = addr | access.bits() | extra;
             }
             addr += bytes;
         }
@@ -147,23 +147,23 @@ pub(crate) fn image() -> Image {
     }
 }
 
-/// Builds the tables for the image and these areas of memory, the first of which follows the image,
-/// and switches to them. Takes what tables and pool need off the first area's start.
+/// Builds the tables for the image and these memory areas, and switches to them. The first area
+/// follows the image; the tables and the pool are taken from its start.
 pub(crate) fn init(image: &Image, areas: &mut [Area], guards: &[u64]) -> Result<(), MapError> {
     let mut tables = TABLES.lock();
     let first = *areas.first().ok_or(MapError)?;
     tables.pool = first;
     tables.root = tables.pages(1)?;
-    tables.map(image.text, Rights::Execute)?;
-    tables.map(image.rodata, Rights::Read)?;
+    tables.map(image.text, Access::Execute)?;
+    tables.map(image.rodata, Access::Read)?;
     let mut start = image.data.start;
     for &guard in guards {
-        tables.map(Area { start, end: guard }, Rights::Write)?;
+        tables.map(Area { start, end: guard }, Access::Write)?;
         start = guard + PAGE_BYTES;
     }
-    tables.map(Area { start, end: image.data.end }, Rights::Write)?;
+    tables.map(Area { start, end: image.data.end }, Access::Write)?;
     for area in areas.iter() {
-        tables.map(*area, Rights::Write)?;
+        tables.map(*area, Access::Write)?;
     }
     let end = tables.pool.start + POOL_PAGES * PAGE_BYTES;
     if end > first.end {
@@ -171,22 +171,22 @@ pub(crate) fn init(image: &Image, areas: &mut [Area], guards: &[u64]) -> Result<
     }
     tables.pool.end = end;
     areas[0].start = end;
-    // SAFETY: the tables map everything that is in use where it is, with the rights it needs.
+    // SAFETY: the tables identity-map everything in use, with the permissions that it needs.
     unsafe { asm!("mov cr3, {}", in(reg) tables.root, options(nostack)) };
     Ok(())
 }
 
-/// Makes device registers reachable, where they are.
+/// Identity-maps device registers.
 pub(crate) fn map_device(addr: u64, bytes: u64) -> Result<(), MapError> {
     let start = addr / PAGE_BYTES * PAGE_BYTES;
     let end = addr
         .checked_add(bytes)
         .and_then(|end| end.checked_next_multiple_of(PAGE_BYTES))
         .ok_or(MapError)?;
-    // Pages of their own size only: a large page could cover something else as well.
+    // Small pages only: a large page could cover other addresses as well.
     let mut tables = TABLES.lock();
     for page in (start..end).step_by(PAGE_BYTES as usize) {
-        tables.map(Area { start: page, end: page + PAGE_BYTES }, Rights::Device)?;
+        tables.map(Area { start: page, end: page + PAGE_BYTES }, Access::Device)?;
     }
     Ok(())
 }

@@ -1,27 +1,25 @@
-//! Segments, the task state, the vectors, and what is said when the processor objects.
+//! The GDT, TSS and IDT, and the report of a CPU exception.
 //!
-//! * Every vector runs on a stack of its own, between pages that nobody may touch.
-//! * An exception is the end: it is reported and the machine exits with a failure.
+//! * Every handler runs on a dedicated stack (IST) between guard pages.
+//! * An exception is fatal: the trace is dumped, the exception is reported, and the machine exits
+//!   with a failure.
 //! * An interrupt only ends a HLT.
 
 use super::cpu::fault_address;
 use super::exit;
+use super::interrupts::{APIC_EOI, INTERRUPT_VECTOR, SPURIOUS_VECTOR};
 use super::serial::say;
+use super::trace;
 use core::arch::{asm, global_asm};
 use core::cell::UnsafeCell;
 use core::mem::{offset_of, size_of};
 use core::sync::atomic::{AtomicBool, Ordering};
 
-/// Vector of the timer and of all devices.
-pub(crate) const INTERRUPT_VECTOR: u8 = 0x30;
-/// Vector the local APIC uses when an interrupt has vanished.
-pub(crate) const SPURIOUS_VECTOR: u8 = 0xff;
-
 const CODE: u16 = 8;
 const DATA: u16 = 16;
 const TASK: u16 = 24;
 
-/// Bytes of the main stack. A node of some dozens of kilobytes is put together on it, and moved.
+/// Size of the main stack. A node of several tens of KiB is constructed on it and then moved.
 pub(crate) const MAIN_STACK_BYTES: usize = 512 << 10;
 const VECTOR_STACK_BYTES: usize = 8 << 10;
 
@@ -47,7 +45,7 @@ pub(crate) const MAIN_STACK_END: usize = offset_of!(Stacks, main) + MAIN_STACK_B
 /// A static that only the boot code and the processor use.
 pub(crate) struct Hardware<T>(pub(crate) UnsafeCell<T>);
 
-// SAFETY: there is one processor and no preemption; each use says why it is alone.
+// SAFETY: there is one CPU and no preemption. Each use states why it is exclusive.
 unsafe impl<T> Sync for Hardware<T> {}
 
 /// The memory of the stacks.
@@ -145,7 +143,7 @@ unsafe extern "C" {
 global_asm!(
     include_str!("vectors.s"),
     report = sym report,
-    apic_eoi = const super::interrupts::APIC_EOI,
+    apic_eoi = const APIC_EOI,
     options(att_syntax)
 );
 
@@ -185,7 +183,7 @@ pub(crate) fn init() {
         Pointer { limit: size_of::<[u64; 5]>() as u16 - 1, base: tables.segments.as_ptr() as u64 };
     let gates =
         Pointer { limit: size_of::<[Gate; 256]>() as u16 - 1, base: tables.gates.as_ptr() as u64 };
-    // SAFETY: the tables are static, and say the same as the boot code's about the segments in use.
+    // SAFETY: the tables are static, and describe the segments in use as the boot GDT does.
     unsafe {
         asm!(
             "lgdt [{segments}]",
@@ -209,16 +207,16 @@ pub(crate) fn init() {
     }
 }
 
-/// Cuts the vectors off behind the double fault's and faults: neither the page fault nor the
-/// protection fault that follows can be delivered.
-pub(crate) fn commit_double_fault() {
+/// Truncates the IDT after the double-fault vector and causes a page fault. Neither that nor the
+/// resulting protection fault can be delivered.
+pub(crate) fn inject_double_fault() {
     let base = TABLES.0.get() as u64 + offset_of!(Tables, gates) as u64;
     let gates = Pointer { limit: size_of::<[Gate; 9]>() as u16 - 1, base };
     // SAFETY: none; the processor must stop it.
     unsafe { asm!("lidt [{}]", "mov al, [8]", in(reg) &raw const gates, out("al") _) };
 }
 
-/// What the entry points leave on the stack.
+/// The registers that the entry stubs push.
 #[repr(C)]
 struct Frame {
     r15: u64,
@@ -266,7 +264,7 @@ fn name(vector: u64) -> &'static str {
     }
 }
 
-/// What a page fault tried to do (Intel SDM volume 3, 4.7).
+/// The access that caused a page fault (Intel SDM volume 3, 4.7).
 fn access(error: u64) -> &'static str {
     match (error & 1 != 0, error & 2 != 0, error & 16 != 0) {
         (_, _, true) => "execute",
@@ -277,13 +275,14 @@ fn access(error: u64) -> &'static str {
     }
 }
 
-/// Says what happened and ends. A fault in here ends without a word.
+/// Reports the exception and exits. A nested fault exits without a report.
 extern "sysv64" fn report(frame: &Frame) -> ! {
     static REPORTING: AtomicBool = AtomicBool::new(false);
     if REPORTING.swap(true, Ordering::Relaxed) {
         exit::failure();
     }
     let cr2 = fault_address();
+    trace::dump();
     say!(
         "outrider: {} (vector {}, error {:#x}) at rip {:#018x}",
         name(frame.vector),

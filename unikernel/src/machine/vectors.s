@@ -1,5 +1,5 @@
-# Entry points of all vectors. Each runs on a stack of its own (IST), because the prebuilt `core` uses
-# the red zone. Exceptions never return, so they may spoil whatever they like; the interrupt stubs
+# Entry stubs of all vectors. Each runs on its own stack (IST), because the prebuilt `core` uses the
+# red zone. Exception stubs never return, so they may clobber any register. The interrupt stubs
 # touch one register and no XMM.
 
     .section .text.vectors, "ax", @progbits
@@ -69,7 +69,7 @@ exception_entry:
     call {report}
     ud2
 
-    # Timer and devices: all they have to do is to end a HLT.
+    # Timer and device interrupts only have to end a HLT.
     .global interrupt_entry
 interrupt_entry:
     pushq %rax

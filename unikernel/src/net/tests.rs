@@ -1,8 +1,8 @@
-//! The TCP stack over a cable that is made up.
+//! Tests of the TCP stack over a simulated cable.
 
 extern crate std;
 
-use super::{Census, NetLimits, Stack, StackError};
+use super::{NetLimits, SlotCounts, Stack, StackError};
 use crate::options::Options;
 use core::mem::MaybeUninit;
 use core::time::Duration;
@@ -103,7 +103,7 @@ fn millis(ms: u64) -> Instant {
     Instant(ms * 1_000_000)
 }
 
-/// Lets both nodes talk from `from` to `to`, in milliseconds.
+/// Runs both stacks from `from` to `to`, in milliseconds.
 fn talk(a: &mut Node, b: &mut Node, from: u64, to: u64) {
     for ms in from..to {
         for _ in 0..4 {
@@ -123,7 +123,7 @@ fn connected(a: &mut Node, b: &mut Node, to: &str, ms: u64) -> (StreamId, Stream
 }
 
 #[test]
-fn bytes_and_ends_travel_over_both_families() {
+fn data_and_eof_arrive_over_ipv4_and_ipv6() {
     for to in ["10.0.0.2:7", "[fd00::2]:7"] {
         let (mut a, mut b) = (node(1), node(2));
         b.listen(at("[::]:7")).unwrap();
@@ -136,7 +136,7 @@ fn bytes_and_ends_travel_over_both_families() {
         assert_eq!(stream.read(&mut bytes), Ok(5));
         assert_eq!(&bytes[..5], b"hello");
         assert_eq!(stream.read_ready(), Ok(false));
-        // What was written before the close still arrives, and then the end.
+        // Data written before the close still arrives, followed by EOF.
         a.stream(ours).unwrap().write(b"bye").unwrap();
         a.close(ours);
         assert!(a.stream(ours).is_none());
@@ -147,13 +147,13 @@ fn bytes_and_ends_travel_over_both_families() {
         assert_eq!(stream.read(&mut bytes), Ok(0));
         b.close(theirs);
         talk(&mut a, &mut b, 80, 100);
-        assert_eq!(a.census(), Census::default());
-        assert_eq!(b.census(), Census { listening: 2, ..Census::default() });
+        assert_eq!(a.slot_counts(), SlotCounts::default());
+        assert_eq!(b.slot_counts(), SlotCounts { listening: 2, ..SlotCounts::default() });
     }
 }
 
 #[test]
-fn nobody_listens_is_an_error_and_silence_is_one_later() {
+fn connect_fails_on_reset_and_on_timeout() {
     let (mut a, mut b) = (node(1), node(2));
     let refused = a.connect(at("10.0.0.2:7")).unwrap();
     talk(&mut a, &mut b, 0, 50);
@@ -170,7 +170,7 @@ fn nobody_listens_is_an_error_and_silence_is_one_later() {
 }
 
 #[test]
-fn each_side_keeps_its_slots_and_names_are_never_reused() {
+fn slot_pools_are_separate_and_stream_ids_are_not_reused() {
     let (mut a, mut b) = (node(1), node(2));
     b.listen(at("10.0.0.2:7")).unwrap();
     let mut names = HashSet::new();
@@ -182,7 +182,7 @@ fn each_side_keeps_its_slots_and_names_are_never_reused() {
         talk(&mut a, &mut b, round * 100 + 50, round * 100 + 100);
         assert!(a.stream(ours).is_none() && b.stream(theirs).is_none());
     }
-    // With all that it may accept taken, the node can still connect.
+    // The node can still connect when all inbound slots are taken.
     let mut c = node_with(1, NetLimits { connected: 8, ..LIMITS }).unwrap();
     let mut b = node(2);
     b.listen(at("10.0.0.2:7")).unwrap();
@@ -193,7 +193,7 @@ fn each_side_keeps_its_slots_and_names_are_never_reused() {
     let refused = c.connect(at("10.0.0.2:7")).unwrap();
     talk(&mut c, &mut b, 400, 450);
     assert_eq!(c.stream(refused).unwrap().write_ready(), Err(NetError::Closed));
-    assert_eq!(b.census(), Census { accepted: 4, ..Census::default() });
+    assert_eq!(b.slot_counts(), SlotCounts { accepted: 4, ..SlotCounts::default() });
     connected(&mut b, &mut c, "10.0.0.1:8", 500);
     connected(&mut b, &mut c, "10.0.0.1:8", 600);
     assert_eq!(b.connect(at("10.0.0.1:8")), Err(NetError::TooMany));
@@ -236,29 +236,29 @@ fn syn(from: u8, port: u16) -> Vec<u8> {
 }
 
 #[test]
-fn half_open_connections_give_their_slots_up() {
+fn half_open_connections_time_out() {
     let mut b = node(2);
     b.listen(at("10.0.0.2:7")).unwrap();
     b.device.incoming.extend([syn(50, 1000), syn(51, 1000)]);
     b.poll(millis(0));
-    assert_eq!(b.census(), Census { half_open: 2, ..Census::default() });
+    assert_eq!(b.slot_counts(), SlotCounts { half_open: 2, ..SlotCounts::default() });
     let deadline = b.poll_timeout().unwrap();
     assert!(deadline <= millis(0).plus(LIMITS.half_open));
     b.poll(millis(0).plus(LIMITS.half_open - Duration::from_millis(1)));
     b.poll(millis(0).plus(LIMITS.half_open));
     b.poll(millis(1).plus(LIMITS.half_open));
-    assert_eq!(b.census(), Census { listening: 2, ..Census::default() });
+    assert_eq!(b.slot_counts(), SlotCounts { listening: 2, ..SlotCounts::default() });
 }
 
 #[test]
-fn a_flood_of_half_open_connections_starves_nobody() {
+fn syn_flood_does_not_starve_a_real_peer() {
     let (mut a, mut b) = (node(1), node(2));
     b.listen(at("10.0.0.2:7")).unwrap();
     let mut attempt = None;
     let mut accepted = None;
     let mut attempts = 0;
     for ms in 0..20_000 {
-        // 200 SYNs a second from 100 hosts, for ever.
+        // A continuous 200 SYNs a second from 100 hosts.
         if ms % 5 == 0 {
             b.device.incoming.push_back(syn(100 + (ms / 5 % 100) as u8, (ms % 60_000) as u16 + 1));
         }
@@ -277,11 +277,11 @@ fn a_flood_of_half_open_connections_starves_nobody() {
             break;
         }
     }
-    assert!(accepted.is_some(), "not let in after {attempts} attempts");
+    assert!(accepted.is_some(), "not accepted after {attempts} attempts");
 }
 
 #[test]
-fn limits_that_contradict_each_other_are_refused() {
+fn inconsistent_limits_are_rejected() {
     assert!(NetLimits::DEFAULT.validate());
     for limits in [
         NetLimits { backlog: 0, ..LIMITS },

@@ -1,18 +1,18 @@
-//! A virtio disk with many requests in flight.
+//! A virtio-blk driver with many requests in flight.
 //!
 //! # Invariants
 //!
-//! * Data moves straight between the device and the submitter's block; nothing is copied.
-//! * A block that the device may be using is held as an address, not as a reference, and becomes a
-//!   reference again with the request's completion.
-//! * Every accepted request completes once. A device that breaks the protocol is reset, so that it
-//!   touches no memory any more; all that it had, and all that it is given from then on, fails.
-//! * A flush is never answered by us, unless the disk was declared to write through.
+//! * The device transfers directly to and from the submitter's block, without a copy.
+//! * While the device may use a block, it is held as a pointer. It becomes a reference again when
+//!   the request completes.
+//! * Every accepted request completes once. A device that violates the protocol is reset, so that
+//!   it no longer accesses memory. All its pending and later requests fail.
+//! * The driver completes a flush itself only if the disk was declared write-through.
 //!
-//! What this module deliberately doesn't know: interrupts. The loop polls, and sees to it that it
-//! wakes.
+//! The driver handles no interrupts. The event loop polls it.
 
-use super::{Dma, Transport, negotiate, wants_notice};
+use super::{Dma, Transport, needs_notify, negotiate};
+use crate::machine::trace::event;
 use core::ptr::{NonNull, read_volatile, write_volatile};
 use heapless::{Deque, Vec};
 use outrider_core::arena::{Arena, ArenaFull};
@@ -50,14 +50,14 @@ const STATUS_PENDING: u8 = 0xff;
 pub(crate) enum Durability {
     /// A flush that the device carries out.
     Flush,
-    /// Nothing more: the operator has said that this disk writes through.
+    /// The write itself: the operator has declared the disk write-through.
     WriteThrough,
 }
 
 /// Why a disk can't be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockError {
-    /// The device refuses to agree on features.
+    /// Feature negotiation failed.
     Features,
     /// The device has no FLUSH, so nothing written to it is known to be durable.
     NoFlush,
@@ -69,14 +69,14 @@ pub(crate) enum BlockError {
     Memory,
 }
 
-/// What the device reads and writes besides the block.
+/// The request header and the status byte.
 #[repr(C)]
 struct Wire {
     header: [u8; 16],
     status: u8,
 }
 
-/// A request that the device has.
+/// A request in flight.
 #[derive(Clone, Copy)]
 struct Flight {
     tag: Tag,
@@ -109,8 +109,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Takes the disk into use. `durability` says whether one without FLUSH is acceptable; if the
-    /// disk has FLUSH, it is used in any case.
+    /// Initialises the disk. `durability` says whether a disk without FLUSH is acceptable. FLUSH is
+    /// always used if the disk has it.
     pub(crate) fn new(
         mut transport: Transport,
         durability: Durability,
@@ -131,6 +131,13 @@ impl Disk {
             VirtQueue::new(&mut transport, QUEUE, false, false).map_err(|_| BlockError::Ring)?;
         let wires = carve_wires(arena).map_err(|_| BlockError::Memory)?;
         transport.finish_init();
+        event!(
+            Disk,
+            Debug,
+            "virtio-blk: ready: sectors={=u64} features={=u64:#x}",
+            sectors,
+            features
+        );
         Ok(Disk {
             transport,
             queue,
@@ -157,20 +164,20 @@ impl Disk {
         self.read_only
     }
 
-    /// Tells the device about what was submitted since the last call.
+    /// Notifies the device of the requests submitted since the last call.
     pub(crate) fn kick(&mut self) {
-        if core::mem::take(&mut self.notify) && wants_notice(&self.queue) {
+        if core::mem::take(&mut self.notify) && needs_notify(&self.queue) {
             self.transport.notify(QUEUE);
         }
     }
 
-    /// Whether [`poll`](BlockDevice::poll) has something to give, which no interrupt may announce.
+    /// Whether [`poll`](BlockDevice::poll) has a completion. No interrupt may follow for it.
     pub(crate) fn ready(&self) -> bool {
         let failed = self.broken && self.flights.iter().any(Option::is_some);
         !self.done.is_empty() || failed || !self.broken && self.queue.can_pop()
     }
 
-    /// Takes note of the device's interrupt; `true` when there was one.
+    /// Acknowledges the device's interrupt. Returns `true` if one was pending.
     pub(crate) fn acknowledge(&mut self) -> bool {
         self.transport.ack_interrupt() != InterruptStatus::empty()
     }
@@ -180,7 +187,7 @@ impl Disk {
         unsafe { self.wires.as_ptr().add(usize::from(flight)) }
     }
 
-    /// Why this operation can't be given to the device.
+    /// The result of an operation that is completed without the device.
     fn refusal(&self, op: &BlockOp<'static>) -> Option<BlockResult> {
         if self.broken {
             return Some(Err(IoError::Device));
@@ -208,20 +215,21 @@ impl Disk {
         header[..4].copy_from_slice(&code.to_le_bytes());
         header[8..].copy_from_slice(&(at.0 * SECTORS_PER_BLOCK).to_le_bytes());
         let wire = self.wire(flight);
-        // SAFETY: the device does not have this flight, so its wire is ours.
+        // SAFETY: this request is not in flight, so the driver owns its header.
         unsafe { write_volatile(wire, Wire { header, status: STATUS_PENDING }) };
         let head = self.with_buffers(flight, kind, |queue, inputs, outputs| {
-            // SAFETY: the wire and the block belong to the flight, and nobody touches them until
+            // SAFETY: the header and the block belong to the request, and are not accessed until
             // `finish` has taken the chain back.
             unsafe { queue.add(inputs, outputs) }
         });
         let head = head.expect("a free flight has its descriptors free");
+        event!(Disk, Trace, "virtio-blk: queued: tag={=u64} head={=u16}", tag.0, head);
         self.flight_of[usize::from(head)] = flight;
         self.flights[usize::from(flight)] = Some(Flight { tag, kind });
         self.notify = true;
     }
 
-    /// Calls `use_them` with the chain of a request: what the device reads, what it writes.
+    /// Calls `use_them` with a request's device-readable and device-writable buffers.
     fn with_buffers<R>(
         &mut self,
         flight: u8,
@@ -233,8 +241,8 @@ impl Disk {
         ) -> R,
     ) -> R {
         let wire = self.wire(flight);
-        // SAFETY: wire and block are valid memory of ours. The queue takes no more than their
-        // addresses and lengths from the slices.
+        // SAFETY: the header and the block are valid memory. The queue uses only the addresses and
+        // lengths of the slices.
         let (header, status) =
             unsafe { (&(*wire).header, core::slice::from_mut(&mut (*wire).status)) };
         match kind {
@@ -252,13 +260,13 @@ impl Disk {
         }
     }
 
-    /// Takes back the next chain the device is done with; `None` when there is none.
+    /// Takes the next chain off the used ring, if there is one.
     fn finish(&mut self) -> Option<Completion<'static>> {
         let head = self.queue.peek_used()?;
         let flight = self.flight_of.get(usize::from(head)).copied();
         let known = flight.and_then(|flight| Some((flight, self.flight(flight)?)));
         let Some((flight, Flight { tag, kind })) = known else {
-            self.give_up();
+            self.reset();
             return None;
         };
         let taken = self.with_buffers(flight, kind, |queue, inputs, outputs| {
@@ -266,28 +274,35 @@ impl Disk {
             unsafe { queue.pop_used(head, inputs, outputs) }
         });
         if taken.is_err() {
-            self.give_up();
+            self.reset();
             return None;
         }
-        // SAFETY: the device is done with the wire.
+        // SAFETY: the device has finished with the status byte.
         let status = unsafe { read_volatile(&raw const (*self.wire(flight)).status) };
         let result = match status {
             STATUS_OK => Ok(()),
             STATUS_UNSUPPORTED => Err(IoError::Unsupported),
             _ => Err(IoError::Device),
         };
+        match result {
+            Ok(()) => event!(Disk, Trace, "virtio-blk: used: tag={=u64} head={=u16}", tag.0, head),
+            Err(_) => {
+                event!(Disk, Debug, "virtio-blk: error: tag={=u64} status={=u8}", tag.0, status)
+            }
+        }
         self.flights[usize::from(flight)] = None;
         self.free.push(flight).expect("there is room for every flight");
-        Some(landed(tag, kind, result))
+        Some(completion_of(tag, kind, result))
     }
 
     fn flight(&self, number: u8) -> Option<Flight> {
         self.flights.get(usize::from(number)).copied().flatten()
     }
 
-    /// Resets a device that has broken the protocol. Afterwards it uses no memory of ours (virtio
-    /// 1.2, 2.4.2), so that what it had can be given back, as failed.
-    fn give_up(&mut self) {
+    /// Resets a device that has violated the protocol. After that it accesses no guest memory
+    /// (virtio 1.2, 2.4.2), so its requests can be completed as failed.
+    fn reset(&mut self) {
+        event!(Disk, Debug, "virtio-blk: protocol violation, resetting the device");
         self.broken = true;
         self.transport.set_status(DeviceStatus::empty());
         while self.transport.get_status() != DeviceStatus::empty() {
@@ -295,15 +310,15 @@ impl Disk {
         }
     }
 
-    /// The next request that went down with the device.
-    fn wreck(&mut self) -> Option<Completion<'static>> {
+    /// Fails the next request that was in flight at the reset.
+    fn fail_next(&mut self) -> Option<Completion<'static>> {
         let Flight { tag, kind } = self.flights.iter_mut().find_map(Option::take)?;
-        Some(landed(tag, kind, Err(IoError::Device)))
+        Some(completion_of(tag, kind, Err(IoError::Device)))
     }
 }
 
-/// The completion of a request that the device no longer has.
-fn landed(tag: Tag, kind: Kind, result: BlockResult) -> Completion<'static> {
+/// The completion of a request that the device no longer owns.
+fn completion_of(tag: Tag, kind: Kind, result: BlockResult) -> Completion<'static> {
     // SAFETY: the block came as an exclusive reference, which was not used since, and the device
     // is done with it.
     let block = |block: NonNull<Block>| unsafe { &mut *block.as_ptr() };
@@ -332,6 +347,7 @@ impl BlockDevice<'static> for Disk {
             return done.map_err(|Completion { tag, op, .. }| BlockRequest { tag, op });
         }
         let Some(flight) = self.free.pop() else {
+            event!(Disk, Trace, "virtio-blk: queue full: tag={=u64}", request.tag.0);
             return Err(request);
         };
         self.start(flight, request.tag, request.op);
@@ -347,6 +363,6 @@ impl BlockDevice<'static> for Disk {
         {
             return Some(completion);
         }
-        if self.broken { self.wreck() } else { None }
+        if self.broken { self.fail_next() } else { None }
     }
 }

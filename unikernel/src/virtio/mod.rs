@@ -1,8 +1,8 @@
 //! The virtio devices of the machine, over MMIO (microvm) or PCI (q35).
 //!
-//! * A device is found once, at the start, and never given back.
-//! * Memory is where it is, so an address is an address for the device too.
-//! * Nobody reads or writes a buffer while a device has it.
+//! * Devices are probed once at startup and never released.
+//! * Memory is identity-mapped, so a virtual address is also the DMA address.
+//! * The driver does not access a buffer while the device owns it.
 
 mod block;
 mod net;
@@ -12,9 +12,11 @@ pub(crate) use net::{NetworkCard, RECEIVE_FRAMES, SEND_FRAMES};
 
 use crate::machine::cpu::{inl, outl};
 use crate::machine::paging::{map_device, ring_pages};
+use crate::machine::trace;
 use core::ptr::NonNull;
 use core::sync::atomic::{Ordering, fence};
 use heapless::Vec;
+use outrider_core::trace::{Level, Topic};
 use virtio_drivers::queue::VirtQueue;
 use virtio_drivers::transport::mmio::{MmioTransport, VirtIOHeader};
 use virtio_drivers::transport::pci::bus::{
@@ -24,17 +26,17 @@ use virtio_drivers::transport::pci::{PciTransport, virtio_device_type};
 use virtio_drivers::transport::{DeviceStatus, DeviceType, SomeTransport, Transport as _};
 use virtio_drivers::{BufferDirection, Hal, PhysAddr};
 
-/// The way to a device.
+/// The transport of a device.
 pub(crate) type Transport = SomeTransport<'static>;
 
 /// Feature bit of devices that follow version 1 of the specification.
 pub(crate) const VERSION_1: u64 = 1 << 32;
 
-/// Memory as virtio-drivers wants it.
+/// The DMA interface for virtio-drivers.
 pub(crate) struct Dma;
 
-// SAFETY: pages come zeroed from a pool that gives each away once; all memory and all registers
-// are mapped where they are.
+// SAFETY: the pool returns zeroed pages and hands each out once. All memory and all registers are
+// identity-mapped.
 unsafe impl Hal for Dma {
     fn dma_alloc(pages: usize, _: BufferDirection) -> (PhysAddr, NonNull<u8>) {
         match ring_pages(pages) {
@@ -44,7 +46,7 @@ unsafe impl Hal for Dma {
     }
 
     unsafe fn dma_dealloc(_: PhysAddr, _: NonNull<u8>, _: usize) -> i32 {
-        // Happens only when a device is given up, on the way to the end.
+        // Called only when a device is abandoned, just before exit.
         0
     }
 
@@ -60,12 +62,12 @@ unsafe impl Hal for Dma {
     unsafe fn unshare(_: PhysAddr, _: NonNull<[u8]>, _: BufferDirection) {}
 }
 
-/// Disks that are looked at.
+/// The maximum number of disks.
 const DISKS_MAX: usize = 8;
-/// PCI buses that are looked at.
+/// The maximum number of PCI buses that wait to be scanned.
 const BUSES_MAX: usize = 32;
 
-/// Class and subclass of a bridge to another PCI bus, and its register that tells which one.
+/// Class and subclass of a PCI-to-PCI bridge, and its register with the bus numbers.
 const BRIDGE: (u8, u8) = (6, 4);
 const BRIDGE_BUSES: u8 = 0x18;
 
@@ -82,13 +84,23 @@ pub(crate) struct Devices {
     pub(crate) has_scsi: bool,
     /// Whether there is a PCI bus.
     pub(crate) has_pci: bool,
-    /// Cards and entropy devices beyond the first, disks beyond those that are looked at, and
-    /// devices of other kinds.
+    /// The number of ignored devices: further cards and entropy devices, disks beyond the maximum,
+    /// and devices of other types.
     pub(crate) unused: u32,
 }
 
 impl Devices {
     fn add(&mut self, transport: Transport) {
+        let topic = match transport.device_type() {
+            DeviceType::Network => Topic::Net,
+            _ => Topic::Disk,
+        };
+        if trace::allows(topic, Level::Debug) {
+            defmt::debug!(
+                "virtio: found device: type={}",
+                defmt::Debug2Format(&transport.device_type())
+            );
+        }
         let place = match transport.device_type() {
             DeviceType::Block => {
                 self.unused += u32::from(self.disks.push(transport).is_err());
@@ -109,7 +121,7 @@ impl Devices {
         }
     }
 
-    /// Looks for devices on the PCI buses, and without one at the places where a microvm has them.
+    /// Probes the PCI buses or, without PCI, the MMIO addresses of a microvm.
     pub(crate) fn find() -> Devices {
         let mut devices = Devices::default();
         let mut root = PciRoot::new(Ports);
@@ -118,7 +130,7 @@ impl Devices {
             return devices;
         }
         devices.has_pci = true;
-        // Those behind bridges, such as root ports, have the numbers that the firmware gave them.
+        // Buses behind bridges, such as root ports, keep the numbers assigned by the firmware.
         let mut buses = Vec::<u8, BUSES_MAX>::new();
         let mut bus = Some(0);
         while let Some(number) = bus {
@@ -137,7 +149,7 @@ impl Devices {
         devices
     }
 
-    /// Takes a function of the PCI bus into use, if it is a device that anything here knows.
+    /// Enables a PCI function if it is a virtio device.
     fn take(
         &mut self,
         root: &mut PciRoot<Ports>,
@@ -147,7 +159,7 @@ impl Devices {
         let Some(kind) = virtio_device_type(info) else { return };
         let mut command = Command::MEMORY_SPACE | Command::BUS_MASTER;
         if !matches!(kind, DeviceType::Block | DeviceType::Network) {
-            // Nobody acknowledges its interrupts: it would hold a shared pin for ever.
+            // No driver acknowledges its interrupts, so it would hold a shared pin high.
             command |= Command::INTERRUPT_DISABLE;
         }
         root.set_command(function, command);
@@ -166,8 +178,8 @@ impl Devices {
         for place in 0..PLACES {
             let addr = (BASE + place * BYTES as u64) as *mut VirtIOHeader;
             let header = NonNull::new(addr).expect("a constant that is not 0");
-            // SAFETY: the registers are mapped, for ever, and each place is taken once. Where there
-            // is no device, the header says so or has no magic number.
+            // SAFETY: the registers stay mapped, and each address is used once. Without a device,
+            // the header has the device id 0 or no magic number.
             if let Ok(transport) = unsafe { MmioTransport::new(header, BYTES) } {
                 self.add(transport.into());
             }
@@ -202,8 +214,8 @@ impl ConfigurationAccess for Ports {
     }
 }
 
-/// Resets the device and accepts those of its features that are in `wanted`. `None` when it then
-/// refuses to work with us.
+/// Resets the device and accepts those of its features that are in `wanted`. `None` if the device
+/// rejects that set.
 fn negotiate(transport: &mut Transport, wanted: u64) -> Option<u64> {
     transport.set_status(DeviceStatus::empty());
     transport.set_status(DeviceStatus::ACKNOWLEDGE | DeviceStatus::DRIVER);
@@ -211,7 +223,7 @@ fn negotiate(transport: &mut Transport, wanted: u64) -> Option<u64> {
     transport.write_driver_features(features);
     let agreed = DeviceStatus::ACKNOWLEDGE | DeviceStatus::DRIVER | DeviceStatus::FEATURES_OK;
     transport.set_status(agreed);
-    // Devices older than version 1 don't know this bit, and take any subset.
+    // Legacy devices do not know this bit, and accept any subset.
     let accepted = transport.get_status().contains(DeviceStatus::FEATURES_OK);
     if features & VERSION_1 != 0 && !accepted {
         return None;
@@ -220,10 +232,10 @@ fn negotiate(transport: &mut Transport, wanted: u64) -> Option<u64> {
     Some(features)
 }
 
-/// Whether the device must be told of what was just added to the queue.
-fn wants_notice<const SIZE: usize>(queue: &VirtQueue<Dma, SIZE>) -> bool {
-    // The device first says that it wants to be told, then looks for more. We do it the other way
-    // round; without a full barrier both could miss the other's half.
+/// Whether the device must be notified of the buffers just added to the queue.
+fn needs_notify<const SIZE: usize>(queue: &VirtQueue<Dma, SIZE>) -> bool {
+    // The device enables notifications and then checks the ring. The driver writes the ring and
+    // then checks the flag. Without a full barrier each could miss the other's write.
     fence(Ordering::SeqCst);
     queue.should_notify()
 }

@@ -1,13 +1,15 @@
-//! A virtio network card, as smoltcp wants a device.
+//! A virtio-net driver that implements smoltcp's `Device`.
 //!
 //! # Invariants
 //!
-//! * Every receive frame is with the device, or being looked at; it goes back when that is over.
-//! * A send frame is with the device, or free. When none is free nothing is received either, since
-//!   an answer could not be sent; the device then holds frames back, and at last the sender does.
-//! * A device that breaks the protocol is used no more.
+//! * A receive frame is either owned by the device or being processed, after which it is returned.
+//! * A send frame is either owned by the device or free. While none is free, nothing is received
+//!   either, since a reply could not be sent. The back-pressure reaches the device, and then the
+//!   peer.
+//! * A device that violates the protocol is no longer used.
 
-use super::{Dma, Transport, VERSION_1, negotiate, wants_notice};
+use super::{Dma, Transport, VERSION_1, needs_notify, negotiate};
+use crate::machine::trace::event;
 use core::ptr::NonNull;
 use heapless::Vec;
 use outrider_core::arena::{Arena, ArenaFull};
@@ -16,7 +18,7 @@ use smoltcp::time::Instant;
 use virtio_drivers::queue::VirtQueue;
 use virtio_drivers::transport::{InterruptStatus, Transport as _};
 
-/// Frames that the device may fill before we look.
+/// The number of receive frames.
 pub(crate) const RECEIVE_FRAMES: usize = 128;
 /// Frames that may wait to be sent.
 pub(crate) const SEND_FRAMES: usize = 64;
@@ -38,7 +40,7 @@ const HEADER_BYTES_LEGACY: usize = 10;
 #[repr(align(64))]
 struct Frame([u8; FRAME_BYTES]);
 
-/// Frames that are lent to a queue one by one, by number.
+/// Frame buffers for one queue, addressed by number.
 struct Frames(NonNull<Frame>);
 
 impl Frames {
@@ -51,10 +53,10 @@ impl Frames {
     ///
     /// # Safety
     ///
-    /// `number` is less than the count that was carved. The device does not have the frame, or no
-    /// more than address and length of the slice are used.
+    /// `number` is less than the carved count. Either the device does not own the frame, or only
+    /// the address and length of the slice are used.
     unsafe fn bytes(&mut self, number: usize) -> &'static mut [u8; FRAME_BYTES] {
-        // SAFETY: as the caller says.
+        // SAFETY: guaranteed by the caller.
         unsafe { &mut (*self.0.as_ptr().add(number)).0 }
     }
 }
@@ -62,7 +64,7 @@ impl Frames {
 /// Why a network card can't be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CardError {
-    /// The device refuses to agree on features, or has no address.
+    /// Feature negotiation failed, or the device has no MAC address.
     Features,
     /// The device's rings are too short, or can't be set up.
     Ring,
@@ -70,6 +72,12 @@ pub(crate) enum CardError {
     Config,
     /// The arena has no room for the frames.
     Memory,
+}
+
+/// Logs a protocol violation of the device. Returns the new value of the `broken` flag.
+fn violation() -> bool {
+    event!(Net, Debug, "virtio-net: protocol violation, queue disabled");
+    true
 }
 
 struct Receiver {
@@ -101,7 +109,7 @@ impl Receiver {
         }
         let head = self.queue.peek_used()?;
         let Some(&number) = self.frame_of.get(usize::from(head)) else {
-            self.broken = true;
+            self.broken = violation();
             return None;
         };
         // SAFETY: this is the frame that `give` gave to the queue under this head.
@@ -112,7 +120,7 @@ impl Receiver {
         match taken {
             Ok(len) => Some((number, (len as usize).min(FRAME_BYTES))),
             Err(_) => {
-                self.broken = true;
+                self.broken = violation();
                 None
             }
         }
@@ -130,13 +138,13 @@ struct Sender {
 }
 
 impl Sender {
-    /// Takes back what the device has sent.
+    /// Reclaims the frames that the device has sent.
     fn reclaim(&mut self) {
         while !self.broken
             && let Some(head) = self.queue.peek_used()
         {
             let Some(&(number, len)) = self.frame_of.get(usize::from(head)) else {
-                self.broken = true;
+                self.broken = violation();
                 return;
             };
             // SAFETY: this is the part of the frame that `send` gave to the queue under this head.
@@ -145,7 +153,7 @@ impl Sender {
                 self.queue.pop_used(head, &[&bytes[..usize::from(len)]], &mut [])
             };
             if taken.is_err() || self.free.push(number).is_err() {
-                self.broken = true;
+                self.broken = violation();
             }
         }
     }
@@ -154,10 +162,11 @@ impl Sender {
         let number = self.free.pop().expect("a token is handed out only for a free frame");
         // SAFETY: a free frame is not with the device.
         let bytes = unsafe { self.frames.bytes(usize::from(number)) };
+        event!(Net, Trace, "virtio-net: sending frame: bytes={=usize}", len);
         let whole = self.header_bytes + len;
         bytes[..self.header_bytes].fill(0);
         let result = fill(&mut bytes[self.header_bytes..whole]);
-        // SAFETY: the frame is touched no more until `reclaim` has taken it back.
+        // SAFETY: the frame is not accessed again until `reclaim` has taken it back.
         let head = unsafe { self.queue.add(&[&bytes[..whole]], &mut []) };
         let head = head.expect("there are as many descriptors as frames");
         self.frame_of[usize::from(head)] = (number, whole as u16);
@@ -175,7 +184,7 @@ pub(crate) struct NetworkCard {
 }
 
 impl NetworkCard {
-    /// Takes the card into use.
+    /// Initialises the card.
     pub(crate) fn new(
         mut transport: Transport,
         arena: &mut Arena<'static>,
@@ -208,13 +217,14 @@ impl NetworkCard {
             broken: false,
         };
         let mut card = NetworkCard { transport, receiver, sender, mac };
-        // Sent frames are taken back when the next one is to be sent: nobody waits for them.
+        // Sent frames are reclaimed before the next send, so they need no interrupt.
         card.sender.queue.set_dev_notify(false);
         card.transport.finish_init();
         for number in 0..RECEIVE_FRAMES as u8 {
             card.receiver.give(number);
         }
         card.kick();
+        event!(Net, Debug, "virtio-net: ready: features={=u64:#x}", features);
         Ok(card)
     }
 
@@ -223,17 +233,17 @@ impl NetworkCard {
         self.mac
     }
 
-    /// Tells the device about frames to send and to fill since the last call.
+    /// Notifies the device of the buffers added since the last call.
     pub(crate) fn kick(&mut self) {
-        if core::mem::take(&mut self.receiver.notify) && wants_notice(&self.receiver.queue) {
+        if core::mem::take(&mut self.receiver.notify) && needs_notify(&self.receiver.queue) {
             self.transport.notify(QUEUE_RECEIVE);
         }
-        if core::mem::take(&mut self.sender.notify) && wants_notice(&self.sender.queue) {
+        if core::mem::take(&mut self.sender.notify) && needs_notify(&self.sender.queue) {
             self.transport.notify(QUEUE_SEND);
         }
     }
 
-    /// Takes note of the device's interrupt; `true` when there was one.
+    /// Acknowledges the device's interrupt. Returns `true` if one was pending.
     pub(crate) fn acknowledge(&mut self) -> bool {
         self.transport.ack_interrupt() != InterruptStatus::empty()
     }
@@ -246,6 +256,8 @@ impl Device for NetworkCard {
     fn receive(&mut self, now: Instant) -> Option<(ReceivedFrame<'_>, FreeFrame<'_>)> {
         self.transmit(now)?;
         let (number, len) = self.receiver.take()?;
+        let bytes = len.saturating_sub(self.receiver.header_bytes);
+        event!(Net, Trace, "virtio-net: received frame: bytes={=usize}", bytes);
         let received = ReceivedFrame { receiver: &mut self.receiver, number, len };
         Some((received, FreeFrame(&mut self.sender)))
     }

@@ -6,6 +6,7 @@
 //! * It is ended by its handle, asked first, killed when it has not ended in time.
 
 use crate::tools::{Failure, find};
+use crate::trace::{DUMP_PREFIX, show_dump};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 /// How often something that can't be waited for is looked at.
 pub(crate) const LOOK: Duration = Duration::from_millis(20);
 /// What a guest and a program say when they listen.
-const LISTENING: [&str; 2] = ["INFO listening", "listens at"];
+const LISTENING: &str = "listens at";
 /// Counts who said that, and when, in the order of saying.
 static SAID: AtomicU64 = AtomicU64::new(0);
 /// Time for the last lines of a process that has ended.
@@ -41,6 +42,8 @@ pub(crate) struct Process {
     readers: Vec<JoinHandle<()>>,
     /// When it said last that it listens, by that count; 0 if it never did.
     listening: Arc<AtomicU64>,
+    /// The decoder of a guest's trace stream.
+    pub(crate) decoder: Option<Box<Process>>,
 }
 
 impl Process {
@@ -71,7 +74,7 @@ impl Process {
             readers.push(thread::spawn(move || shower.show_all(stderr)));
         }
         let name = name.to_owned();
-        Ok(Process { name, child, stdin, farewell, readers, listening })
+        Ok(Process { name, child, stdin, farewell, readers, listening, decoder: None })
     }
 
     /// What it is called.
@@ -141,6 +144,8 @@ impl Process {
         }
         let status = status.or_else(|| self.child.wait().ok());
         until(LAST_LINES, || self.readers.iter().all(JoinHandle::is_finished).then_some(()));
+        // It ends when it has read the rest of the stream.
+        self.decoder.take().and_then(|decoder| decoder.wait_or_kill(LAST_LINES));
         status
     }
 
@@ -204,15 +209,34 @@ impl Shower {
     fn show_all(self, from: impl Read) {
         let Shower { name, listening } = self;
         let show = |line: &str| {
-            if LISTENING.iter().any(|said| line.contains(said)) {
+            if line.contains(LISTENING) {
                 listening.store(SAID.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
             }
             // Whoever read it has gone; the process shall go on.
             let _ = writeln!(std::io::stdout(), "{name}: {line}");
         };
+        // Not through `show`: an old line in a dump does not mean that the server listens.
+        let show_dump = |dump: String| {
+            for line in show_dump(&name, &dump).lines() {
+                let _ = writeln!(std::io::stdout(), "{name}: {line}");
+            }
+        };
+        let mut dump = String::new();
         for line in BufReader::new(from).split(b'\n').map_while(Result::ok) {
-            // A console ends its lines as terminals want it.
-            show(String::from_utf8_lossy(&line).trim_end_matches('\r'));
+            let line = String::from_utf8_lossy(&line);
+            // A console ends its lines with CR LF.
+            let line = line.trim_end_matches('\r');
+            if line.starts_with(DUMP_PREFIX) {
+                dump.extend([line, "\n"]);
+                continue;
+            }
+            if !dump.is_empty() {
+                show_dump(std::mem::take(&mut dump));
+            }
+            show(line);
+        }
+        if !dump.is_empty() {
+            show_dump(dump);
         }
     }
 }

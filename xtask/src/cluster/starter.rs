@@ -10,6 +10,8 @@ use crate::guest::{
     Accel, Guest, SHARED_BUFFERED, SHARED_DEVICE, SHARED_DIRECT, STOP, Scratch, Setup,
 };
 use crate::tools::Failure;
+use crate::trace;
+use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -22,8 +24,14 @@ const PROBE: Duration = Duration::from_secs(3);
 
 /// Starts servers.
 pub(super) enum Starter {
-    Guests { image: PathBuf, setup: Box<Setup> },
+    Guests { image: PathBuf, setup: Box<Setup>, trace: Option<Trace> },
     Hosted,
+}
+
+/// How the guests' trace is shown.
+pub(super) struct Trace {
+    filter: String,
+    decoder: PathBuf,
 }
 
 /// A server's place.
@@ -57,7 +65,11 @@ impl Starter {
             (true, true) => SHARED_DIRECT,
             (true, false) => SHARED_BUFFERED,
         };
-        Ok(Starter::Guests { image, setup: Box::new(setup) })
+        let trace = match options.trace.clone() {
+            Some(filter) => Some(Trace { filter, decoder: trace::build_decoder(true)? }),
+            None => None,
+        };
+        Ok(Starter::Guests { image, setup: Box::new(setup), trace })
     }
 
     /// Whether servers are guests.
@@ -73,7 +85,7 @@ impl Starter {
     ) -> Result<Process, Failure> {
         let Seat { slot, at, control } = seat;
         let name = format!("server {slot}");
-        let Starter::Guests { image, setup } = self else {
+        let Starter::Guests { image, setup, trace } = self else {
             let mut command = Command::new(outrider);
             command.args(["server", "--slot", &slot.to_string()]);
             if *at != volume.voters[usize::from(*slot)] {
@@ -87,6 +99,13 @@ impl Starter {
         setup.append = format!("slot={slot} ip=10.0.2.15/24 gw=10.0.2.2 listen={port}");
         setup.append.push_str(&who());
         setup.forward = format!(",hostfwd=tcp:{at}-:{port}");
+        let mut decoder = None;
+        if let Some(trace) = trace {
+            let fifo = control.with_extension("trace");
+            decoder = Some(Box::new(trace.start_decoder(&name, image, &fifo)?));
+            setup.append.push_str(&format!(" trace={}", trace.filter));
+            setup.stream_trace_to(&fifo);
+        }
         let held = volume.hold(*slot)?;
         if held.everywhere {
             setup.append.push_str(" alone");
@@ -100,7 +119,21 @@ impl Starter {
         let process = Process::start(&name, &command, Farewell::Byte(STOP));
         // From here on the guest's process alone holds the slot.
         drop(held);
-        process
+        let mut process = process?;
+        process.decoder = decoder;
+        Ok(process)
+    }
+}
+
+impl Trace {
+    /// Starts a decoder that reads from a new FIFO until the guest closes it.
+    fn start_decoder(&self, guest: &str, image: &Path, fifo: &Path) -> Result<Process, Failure> {
+        // It exists if a guest has run in this slot before.
+        let _ = fs::remove_file(fifo);
+        mkfifoat(CWD, fifo, Mode::RUSR | Mode::WUSR)
+            .map_err(|error| Failure(format!("{}: {error}", fifo.display())))?;
+        let command = trace::decode(&self.decoder, image, fifo, true);
+        Process::start(&format!("{guest} trace"), &command, Farewell::Signal)
     }
 }
 

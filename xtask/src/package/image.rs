@@ -1,12 +1,13 @@
-//! The server image as a Debian package of its own, with the unit that runs it in QEMU.
+//! The server image as a Debian package of its own, with the unit that runs it in QEMU and the
+//! decoder of its trace.
 //!
 //! # Invariants
 //!
 //! * The unit and the script run what the package holds.
 
 use super::{VERSION, clear, failed, licences, read, run_quietly, verify, write};
-use crate::image;
 use crate::tools::{Failure, root};
+use crate::{image, trace};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,9 +16,10 @@ const UNIT: &str = "outrider-image@.service";
 /// Where the script is, and the image beside it.
 const SCRIPT: &str = "/usr/lib/outrider/run-image";
 const IMAGE: &str = "/usr/lib/outrider/outrider-image";
+const DECODER: &str = "/usr/bin/outrider-trace";
 
 /// Builds the image, and makes the package; answers where that is.
-pub(super) fn deb(dir: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
     let built = image::build()?;
     let whole = dir.join("image");
     clear(&whole)?;
@@ -29,16 +31,24 @@ pub(super) fn deb(dir: &Path) -> Result<PathBuf, Failure> {
     }
     let at = |path: &str| whole.join(path.trim_start_matches('/'));
     write(&at(IMAGE), [], 0o644)?;
+    // The symbol table stays: it holds the format strings of the trace.
     let mut strip = Command::new("strip");
     run_quietly("strip", strip.arg("--strip-debug").arg("-o").arg(at(IMAGE)).arg(built))?;
     run_quietly("chmod", Command::new("chmod").arg("644").arg(at(IMAGE)))?;
+    write(&at(DECODER), [], 0o755)?;
+    let decoder = trace::build_decoder(dev)?;
+    run_quietly("strip", Command::new("strip").arg("-o").arg(at(DECODER)).arg(decoder))?;
+    run_quietly("chmod", Command::new("chmod").arg("755").arg(at(DECODER)))?;
+    let licences = licences::of_in(&trace::manifest(), trace::PACKAGE)?;
+    write(&at("usr/share/doc/outrider-image/copyright.outrider-trace"), licences, 0o644)?;
     write(&at(SCRIPT), &script, 0o755)?;
     write(&at("usr/lib/systemd/system").join(UNIT), &unit, 0o644)?;
     // systemd looks whether what a unit runs is there.
     verify(&dir.join("units"), UNIT, &unit.replace(SCRIPT, &at(SCRIPT).display().to_string()))?;
     let licences = licences::of(image::PACKAGE)?;
     write(&at("usr/share/doc/outrider-image/copyright"), licences, 0o644)?;
-    let bytes = fs::metadata(at(IMAGE)).map_err(|error| failed(&at(IMAGE), error))?.len();
+    let size = |path| fs::metadata(at(path)).map_err(|error| failed(&at(path), error));
+    let bytes = size(IMAGE)?.len() + size(DECODER)?.len();
     let control = read(&packaging.join("debian/image-control"))?
         .replace("@VERSION@", VERSION)
         .replace("@KIB@", &bytes.div_ceil(1024).to_string());

@@ -12,6 +12,11 @@ const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "UNLICEN
 
 /// The licences of what is built from this package of the workspace.
 pub(super) fn of(package: &str) -> Result<String, Failure> {
+    of_in(&root().join("Cargo.toml"), package)
+}
+
+/// The same for a package of the workspace with this manifest.
+pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> {
     let own = ["LICENSE-MIT", "LICENSE-APACHE"].map(|name| read(&root().join(name)));
     let [mit, apache] = own;
     Ok(format!(
@@ -19,17 +24,17 @@ pub(super) fn of(package: &str) -> Result<String, Failure> {
          the program have licences of their own, which follow.\n\n{}\n\n{}\n\n{}",
         mit?,
         apache?,
-        of_libraries(package)?
+        of_libraries(workspace, package)?
     ))
 }
 
 /// The texts, each once, with the libraries it is of.
-fn of_libraries(package: &str) -> Result<String, Failure> {
+fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let manifests = manifests()?;
-    for library in libraries(package)? {
+    let manifests = manifests(workspace)?;
+    for library in libraries(workspace, package)? {
         let manifest = manifests.get(&library);
-        let dir = manifest.and_then(|path| Path::new(path).parent());
+        let dir = manifest.and_then(|(path, _)| Path::new(path).parent());
         let dir = dir.ok_or_else(|| Failure(format!("cargo doesn't say where {library} is")))?;
         let mut has_licence = false;
         for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
@@ -40,7 +45,12 @@ fn of_libraries(package: &str) -> Result<String, Failure> {
                 has_licence = true;
             }
         }
-        if !has_licence {
+        // Apache-2.0 has one text for all works, so a crate under it needs no file of its own.
+        let declared = manifest.map_or("", |(_, licence)| licence);
+        if !has_licence && declared.split(" OR ").any(|choice| choice == "Apache-2.0") {
+            let text = "Used under the Apache License 2.0, whose text is above.".to_owned();
+            texts.entry(text).or_default().insert(library.clone());
+        } else if !has_licence {
             return Err(Failure(format!("{library} has no licence in {}", dir.display())));
         }
     }
@@ -52,22 +62,24 @@ fn of_libraries(package: &str) -> Result<String, Failure> {
 }
 
 /// The libraries of others that the program is linked with, as `name version`.
-fn libraries(package: &str) -> Result<BTreeSet<String>, Failure> {
+fn libraries(workspace: &Path, package: &str) -> Result<BTreeSet<String>, Failure> {
     let mut tree = cargo();
     tree.args(["tree", "--package", package, "--edges", "normal,no-proc-macro"]);
     tree.args(["--prefix", "none", "--no-dedupe", "--format", "{p}"]);
+    tree.arg("--manifest-path").arg(workspace);
     let tree = output("cargo tree", &mut tree)?;
     // Those of the workspace stand there with their paths.
     let others = tree.lines().filter(|line| !line.contains('/'));
     Ok(others.map(|line| line.trim().replacen(" v", " ", 1)).collect())
 }
 
-/// Where the manifests of packages are.
-fn manifests() -> Result<BTreeMap<String, String>, Failure> {
+/// The manifest path and the declared licence of each package.
+fn manifests(workspace: &Path) -> Result<BTreeMap<String, (String, String)>, Failure> {
     let mut metadata = cargo();
     // Others' platforms have libraries that nobody here has fetched.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     metadata.args(["metadata", "--format-version", "1", "--filter-platform", &platform]);
+    metadata.arg("--manifest-path").arg(workspace);
     let metadata = output("cargo metadata", &mut metadata)?;
     let wrong = || Failure::new("cargo metadata does not say what is expected of it");
     let metadata: Value = serde_json::from_str(&metadata).map_err(|_| wrong())?;
@@ -75,7 +87,7 @@ fn manifests() -> Result<BTreeMap<String, String>, Failure> {
     let word = |package: &Value, key: &str| package[key].as_str().unwrap_or_default().to_owned();
     let entry = |package: &Value| {
         let name = format!("{} {}", word(package, "name"), word(package, "version"));
-        (name, word(package, "manifest_path"))
+        (name, (word(package, "manifest_path"), word(package, "license")))
     };
     Ok(packages.iter().map(entry).collect())
 }

@@ -68,7 +68,11 @@ impl Rig {
 
 fn stop(mut guest: Guest) -> Result<(), String> {
     guest.type_in(&[STOP])?;
-    expect(guest, STATUS_SUCCESS, &["INFO told to stop", "INFO slot let go", "outrider: stopped"])
+    expect(
+        guest,
+        STATUS_SUCCESS,
+        &["INFO shutdown requested", "INFO stopped and released the slot", "outrider: stopped"],
+    )
 }
 
 /// It is elected and answers, in 32 MiB, and stops when told to: whoever comes next has the slot at
@@ -78,9 +82,9 @@ pub(super) fn lives_and_stops(bench: &Bench<'_>) -> Result<(), String> {
     let mut guest = rig.start(bench, HOST)?;
     for said in [
         "the server of 64 clients takes",
-        "INFO elected: round 1, slot 0",
-        "INFO serving",
-        "INFO listening",
+        "INFO elected in term 1.0",
+        "INFO serves in term",
+        "INFO listens at",
     ] {
         guest.wait_for(said)?;
     }
@@ -90,7 +94,7 @@ pub(super) fn lives_and_stops(bench: &Bench<'_>) -> Result<(), String> {
     stop(guest)?;
     rig.check()?;
     let mut next = rig.start(bench, OTHER_HOST)?;
-    next.wait_for("INFO listening")?;
+    next.wait_for("INFO listens at")?;
     rig.visit(2, 3)?;
     stop(next)?;
     // Stopped before it has taken part.
@@ -107,18 +111,18 @@ pub(super) fn is_killed_and_comes_back(bench: &Bench<'_>) -> Result<(), String> 
     let rig = Rig::new(bench)?;
     let here = format!("{HOST} {BOOT}");
     let mut guest = rig.start(bench, &here)?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     rig.visit(1, 1)?;
     drop(guest);
     rig.check()?;
     let mut guest = rig.start(bench, &here)?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     rig.visit(2, 2)?;
     drop(guest);
     let refused = rig.start(bench, OTHER_HOST)?;
-    expect(refused, STATUS_FAILURE, &["was not stopped and may write yet", "say fenced="])?;
+    expect(refused, STATUS_FAILURE, &["was not shut down cleanly", "boot with fenced="])?;
     let mut guest = rig.start(bench, &format!("{OTHER_HOST} fenced=any"))?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     rig.visit(3, 3)?;
     stop(guest)?;
     rig.check()
@@ -130,9 +134,9 @@ pub(super) fn is_switched_off(bench: &Bench<'_>) -> Result<(), String> {
     let mut setup = rig.setup(bench, HOST);
     setup.exit_device = false;
     let mut guest = bench.start_with(&setup, &rig.volume)?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     guest.control(&["system_powerdown"])?;
-    expect(guest, 0, &["INFO slot let go", "outrider: stopped"])?;
+    expect(guest, 0, &["INFO stopped and released the slot", "outrider: stopped"])?;
     rig.check()
 }
 
@@ -160,7 +164,7 @@ pub(super) fn finds_its_volume(bench: &Bench<'_>) -> Result<(), String> {
     let before = empty(first, "e0").into_iter().chain(port.iter().map(|word| (*word).to_owned()));
     setup.others = [before.collect(), empty(last, "e1").into()];
     let mut guest = bench.start_with(&setup, &rig.volume)?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     rig.visit(1, 1)?;
     stop(guest)
 }
@@ -197,18 +201,18 @@ pub(super) fn is_refused(bench: &Bench<'_>) -> Result<(), String> {
     };
     let mut setup = rig.setup(bench, HOST);
     setup.append = format!("slot=3 {ADDRESSES}");
-    fails(&setup, "outrider: the volume has no voter in slot 3")?;
+    fails(&setup, "outrider: the volume has no server in slot 3")?;
     let mut setup = rig.setup(bench, HOST);
     setup.memory = "12M".into();
     fails(&setup, "outrider: not enough memory: the server alone takes")?;
     // A slot that is in use is noticed before anything is written.
     let mut first = rig.start(bench, HOST)?;
-    first.wait_for("INFO listening")?;
+    first.wait_for("INFO listens at")?;
     let mut setup = rig.setup(bench, HOST);
     setup.forward.clear();
     let control = bench.beside()?;
     let second = Guest::start(&setup, bench.image, &rig.volume, &control, PATIENCE)?;
-    expect(second, STATUS_FAILURE, &["outrider: the slot is in use elsewhere"])?;
+    expect(second, STATUS_FAILURE, &["outrider: the slot is in use on another host"])?;
     rig.visit(1, 1)?;
     stop(first)
 }
@@ -218,18 +222,18 @@ pub(super) fn is_deposed_by_a_pause(bench: &Bench<'_>) -> Result<(), String> {
     const PAUSE: Duration = Duration::from_secs(4);
     let rig = Rig::new(bench)?;
     let mut guest = rig.start(bench, HOST)?;
-    guest.wait_for("INFO listening")?;
+    guest.wait_for("INFO listens at")?;
     // By then the guest knows where in the second its real-time clock is.
     thread::sleep(Duration::from_millis(1500));
     guest.control(&["stop"])?;
     thread::sleep(PAUSE);
     guest.control(&["cont"])?;
     for said in [
-        "the machine stood still for",
-        "WARN deposed: round 1: lease over",
-        "INFO resigned: round 1",
-        "INFO elected: round 2",
-        "INFO listening: round 2",
+        "the machine was paused for",
+        "WARN deposed from term 1.0: the lease was not renewed",
+        "INFO resigned from term 1.0",
+        "INFO elected in term 2.0",
+        "INFO listens at",
     ] {
         guest.wait_for(said)?;
     }

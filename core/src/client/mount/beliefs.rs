@@ -158,7 +158,7 @@ impl Mount<'_> {
     /// What the kernel is to forget, all that it was told under a lock. To be asked for whenever
     /// [`poll_answer`](Self::poll_answer) is, and after it.
     pub fn poll_recall(&mut self) -> Option<Recall> {
-        self.locks.poll_recall()
+        self.locks.poll_recall().inspect(|recall| self.trace_invalidation_started(recall))
     }
 
     /// Every thread that was told something of that has heard it.
@@ -168,6 +168,7 @@ impl Mount<'_> {
 
     /// The kernel has forgotten that.
     pub fn forgotten(&mut self, now: Instant, recall: &Recall) {
+        self.trace_invalidation_finished(now, recall);
         self.locks.forgotten(now, recall);
     }
 

@@ -30,6 +30,7 @@ use crate::lock::client::Reply;
 use crate::lock::{Held, LockName, Mode, ToClient};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
+use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 use zerocopy::little_endian::U64;
 
@@ -110,6 +111,7 @@ impl<'m> Mount<'m> {
     /// A server has welcomed the mount. It asks what is held, as each does in every term.
     fn on_up(&mut self, now: Instant, term: Term) {
         self.counters.greetings += 1;
+        self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.life == Life::Evicted {
             // It has no locks, and the farewell is all it says.
             return self.way.welcomed();
@@ -131,6 +133,7 @@ impl<'m> Mount<'m> {
     }
 
     fn on_lost(&mut self, now: Instant, end: End) {
+        self.emit(now, TraceEvent::SessionLost { reason: end });
         match end {
             End::Refused { error: ErrorCode::Evicted, proven: true } => self.on_evicted(now),
             End::Farewell => self.on_parted(),
@@ -274,6 +277,7 @@ impl<'m> Mount<'m> {
     /// grant counts.
     fn on_told(&mut self, now: Instant, tell: &LockTell) -> Result<(), Violation> {
         let message = ToClient::parse(&tell.lock).map_err(|_| Violation)?;
+        self.trace_lock_received(now, &message);
         if self.ending.parting {
             // The farewell gives back all of them.
             return Ok(());
@@ -320,6 +324,7 @@ impl<'m> Mount<'m> {
     }
 
     fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
+        self.emit(now, TraceEvent::ServerRefused { kind, error });
         let later = now.plus(self.config.timing.retry);
         match kind {
             Kind::Orphans => {
@@ -386,6 +391,7 @@ impl<'m> Mount<'m> {
             let sent = self.ask(&ClientRequest::LockAsk(message.emit()));
             assert!(sent, "room was looked for");
             self.counters.lock_messages += 1;
+            self.trace_lock_sent(now, &message);
         }
     }
 

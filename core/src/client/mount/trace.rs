@@ -1,0 +1,345 @@
+//! The mount's debug events. Each `trace_*` method returns at once while tracing is off.
+
+use super::Mount;
+use super::slots::{Park, Say, Stage};
+use super::status::MountState;
+use crate::client::op::{Op, OpError, Reply};
+use crate::client::transaction::Durable;
+use crate::format::{Ino, Seq};
+use crate::lock::client::beliefs::Recall;
+use crate::lock::client::{OpId, Revocation};
+use crate::lock::{ToClient, ToServer};
+use crate::node::Event;
+use crate::trace::{Filter, TraceEvent, Traced, Tracer};
+use outrider_hal::Instant;
+
+/// The mount's tracer, and the values that it last reported.
+#[derive(Default)]
+pub(super) struct MountTrace<'m> {
+    pub(super) tracer: Tracer<'m>,
+    state: Option<MountState>,
+    lease_until: Instant,
+    is_journal_writing: bool,
+}
+
+impl<'m> Traced<'m> for Mount<'m> {
+    fn tracer(&mut self) -> &mut Tracer<'m> {
+        self.fetch_revoke_phases();
+        &mut self.trace.tracer
+    }
+
+    fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
+        self.tracer().set_filter(now, filter);
+        self.locks.phase_log.is_enabled = self.trace.tracer.is_enabled();
+        self.trace.state = None;
+        self.trace_changes(now);
+        for at in 0..self.slots.count() as usize {
+            if self.is_request(at) {
+                let (id, (op, ino), pid) = self.describe_request(at);
+                self.emit(now, TraceEvent::RequestPending { id, op, ino, pid });
+                self.trace_wait(now, at);
+            }
+        }
+        for (Revocation { lock, to, phase }, users) in self.locks.revocations() {
+            self.trace.tracer.emit(now, TraceEvent::RevokePending { lock, to, phase, users });
+        }
+    }
+}
+
+impl Mount<'_> {
+    /// Records an event, after the phase changes that the lock client has queued before it.
+    #[inline]
+    pub(super) fn emit(&mut self, now: Instant, event: TraceEvent) {
+        if self.trace.tracer.is_enabled() {
+            self.fetch_revoke_phases();
+            self.trace.tracer.emit(now, event);
+        }
+    }
+
+    fn fetch_revoke_phases(&mut self) {
+        let log = &mut self.locks.phase_log;
+        while let Some((at, Revocation { lock, to, phase })) = log.changes.pop_front() {
+            self.trace.tracer.emit(at, TraceEvent::RevokeAdvanced { lock, to, phase });
+        }
+        self.trace.tracer.add_dropped(core::mem::take(&mut log.dropped));
+    }
+
+    /// Records how the mount's state, lease and journal have changed since the last call.
+    #[inline]
+    pub(super) fn trace_changes(&mut self, now: Instant) {
+        if !self.trace.tracer.is_enabled() {
+            return;
+        }
+        self.trace.tracer.set_now(now);
+        let state = self.state();
+        if self.trace.state.replace(state) != Some(state) {
+            self.emit(now, TraceEvent::MountStateChanged { state: state_name(state) });
+        }
+        if core::mem::replace(&mut self.trace.lease_until, self.lease_until) != self.lease_until {
+            let ms_left = self.lease_until.since(now).as_millis() as u64;
+            self.emit(now, TraceEvent::LeaseExtended { ms_left });
+        }
+        let is_writing = self.journal.is_writing();
+        if core::mem::replace(&mut self.trace.is_journal_writing, is_writing) != is_writing {
+            let waiters = self.slots.waiting(|park| matches!(park, Park::Synced { .. })) as u64;
+            let event = match is_writing {
+                true => TraceEvent::JournalWriteStarted { waiters },
+                false => TraceEvent::JournalWriteFinished {},
+            };
+            self.emit(now, event);
+        }
+    }
+
+    /// Whether the slot holds a request of the driver, and not background work.
+    fn is_request(&mut self, at: usize) -> bool {
+        self.slots.stage(at) != Stage::Free && self.slots.body(at).deletes.is_none()
+    }
+
+    fn describe_request(&mut self, at: usize) -> (u64, (&'static str, Option<Ino>), u32) {
+        let id = self.slots.id(at).0;
+        let request = &self.slots.body(at).request;
+        (id, describe_op(&request.op), request.caller.pid)
+    }
+
+    /// Records that the request in this slot was accepted.
+    #[inline]
+    pub(super) fn trace_request(&mut self, now: Instant, at: usize) {
+        if self.trace.tracer.is_enabled() {
+            let (id, (op, ino), pid) = self.describe_request(at);
+            self.emit(now, TraceEvent::RequestStarted { id, op, ino, pid });
+            self.trace_wait(now, at);
+        }
+    }
+
+    /// Records what the request in this slot waits for, if it waits.
+    #[inline]
+    pub(super) fn trace_wait(&mut self, now: Instant, at: usize) {
+        if !self.trace.tracer.is_enabled() || !self.is_request(at) {
+            return;
+        }
+        let id = self.slots.id(at).0;
+        let is_transfer = matches!(self.slots.body(at).say, Some(Say::Transfer(_)));
+        let on = match self.slots.stage(at) {
+            Stage::Ready | Stage::Said if !self.may_submit() => "lease",
+            Stage::Said if is_transfer => "data-io",
+            Stage::Free | Stage::Ready | Stage::Said => return,
+            Stage::Moving => "data-io",
+            Stage::Asking => "permission-check",
+            Stage::Parked(park) => park_name(&park),
+        };
+        let event = match self.locks.wanted_by(OpId(at as u32)) {
+            Some((lock, mode)) => TraceEvent::RequestWaitingForLock { id, lock, mode },
+            None => TraceEvent::RequestWaiting { id, on },
+        };
+        self.emit(now, event);
+    }
+
+    /// Records the result of the request in this slot.
+    #[inline]
+    pub(super) fn trace_result(&mut self, at: usize, result: &Result<Reply, OpError>) {
+        if self.trace.tracer.is_enabled() {
+            let result = result.as_ref().map_or_else(|error| errno_name(*error), |_| "ok");
+            let event = TraceEvent::RequestFinished { id: self.slots.id(at).0, result };
+            self.emit(self.trace.tracer.now(), event);
+        }
+    }
+
+    #[inline]
+    pub(super) fn trace_lock_received(&mut self, now: Instant, message: &ToClient) {
+        let event = match *message {
+            ToClient::Grant { name: lock, generation, mode } => {
+                TraceEvent::GrantReceived { lock, mode, generation }
+            }
+            ToClient::Revoke { name: lock, generation, to } => {
+                TraceEvent::RevokeReceived { lock, to, generation }
+            }
+            ToClient::Refuse { name: lock, mode, refusal: reason } => {
+                TraceEvent::RefusalReceived { lock, mode, reason }
+            }
+            ToClient::Recover { .. } => return,
+        };
+        self.emit(now, event);
+    }
+
+    #[inline]
+    pub(super) fn trace_lock_sent(&mut self, now: Instant, message: &ToServer) {
+        let event = match *message {
+            ToServer::Request { name: lock, mode } => TraceEvent::LockRequestSent { lock, mode },
+            ToServer::Release { name: lock, generation, kept } => {
+                TraceEvent::ReleaseSent { lock, kept, generation }
+            }
+        };
+        self.emit(now, event);
+    }
+
+    #[inline]
+    pub(super) fn trace_invalidation_started(&mut self, recall: &Recall) {
+        let event = TraceEvent::InvalidationStarted { lock: recall.name, cache: cache(recall) };
+        self.emit(self.trace.tracer.now(), event);
+    }
+
+    #[inline]
+    pub(super) fn trace_invalidation_finished(&mut self, now: Instant, recall: &Recall) {
+        self.emit(
+            now,
+            TraceEvent::InvalidationFinished { lock: recall.name, cache: cache(recall) },
+        );
+    }
+
+    /// Records that a transaction has just begun, before its triggers are cleared.
+    #[inline]
+    pub(super) fn trace_transaction_started(&mut self, now: Instant) {
+        if !self.trace.tracer.is_enabled() {
+            return;
+        }
+        let trigger = if self.due.for_lock {
+            "revoke"
+        } else if self.syncs_need_server() {
+            "sync"
+        } else if self.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. })) {
+            "request"
+        } else {
+            "background"
+        };
+        let (seq, dirty_items) = (self.seq_in_flight(), self.items.usage().dirty_items);
+        self.emit(now, TraceEvent::TransactionStarted { seq, dirty_items, trigger });
+    }
+
+    #[inline]
+    pub(super) fn trace_transaction_sent(&mut self, now: Instant, number: u64) {
+        self.emit(now, TraceEvent::TransactionSent { seq: self.seq_in_flight(), number });
+    }
+
+    #[inline]
+    pub(super) fn trace_transaction_durable(&mut self, now: Instant, done: &Durable) {
+        self.emit(now, TraceEvent::TransactionDurable { seq: done.seq, commit: done.root.commit });
+    }
+
+    /// The mount's own number of the transaction in flight: the one before the open one.
+    fn seq_in_flight(&self) -> Seq {
+        Seq(self.transactions.seq().unwrap_or_default().0.saturating_sub(1))
+    }
+
+    #[inline]
+    pub(super) fn trace_input(&mut self, now: Instant, input: &Event<'_>) {
+        if self.trace.tracer.is_enabled() {
+            self.fetch_revoke_phases();
+            self.trace.tracer.on_input(now, input);
+        }
+    }
+}
+
+fn cache(recall: &Recall) -> &'static str {
+    match (recall.pages, recall.names) {
+        (Some(_), _) => "pages",
+        (None, true) => "dentries",
+        (None, false) => "attributes",
+    }
+}
+
+fn state_name(state: MountState) -> &'static str {
+    match state {
+        MountState::Joining => "joining",
+        MountState::Mounted => "mounted",
+        MountState::Suspended => "suspended",
+        MountState::Leaving => "leaving",
+        MountState::Left => "left",
+        MountState::Evicted => "evicted",
+        MountState::Refused => "refused",
+    }
+}
+
+fn park_name(park: &Park) -> &'static str {
+    match park {
+        Park::Fill { .. } | Park::Reading => "metadata-read",
+        Park::Durable | Park::Recorded { .. } => "transaction",
+        Park::Synced { .. } => "sync",
+        Park::Snapshot => "transaction-snapshot",
+        Park::Lock => "lock",
+        Park::Recall(_) => "kernel-invalidation",
+        Park::Closing(_) => "file-lock-release",
+        Park::Busy => "other-request",
+        Park::Inos => "inode-numbers",
+        Park::Blocks | Park::Space { .. } => "space",
+        Park::Statfs | Park::Feed { .. } => "server",
+        Park::Zeroing => "zeroing",
+        Park::Until(_) => "retry-timer",
+    }
+}
+
+/// The operation's name, and the inode or directory that it works on.
+fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
+    let (name, ino) = match op {
+        Op::Lookup { dir, .. } => ("lookup", dir),
+        Op::Forget { ino, .. } => ("forget", ino),
+        Op::Find { ino, .. } => ("find", ino),
+        Op::Getattr { ino, .. } => ("getattr", ino),
+        Op::Setattr { ino, .. } => ("setattr", ino),
+        Op::Access { ino, .. } => ("access", ino),
+        Op::Readlink { ino, .. } => ("readlink", ino),
+        Op::Symlink { dir, .. } => ("symlink", dir),
+        Op::Mknod { dir, .. } => ("mknod", dir),
+        Op::Mkdir { dir, .. } => ("mkdir", dir),
+        Op::Create { dir, .. } => ("create", dir),
+        Op::Tmpfile { dir, .. } => ("tmpfile", dir),
+        Op::Unlink { dir, .. } => ("unlink", dir),
+        Op::Rmdir { dir, .. } => ("rmdir", dir),
+        Op::Rename { dir, .. } => ("rename", dir),
+        Op::Link { ino, .. } => ("link", ino),
+        Op::Open { ino, .. } => ("open", ino),
+        Op::Release { ino, .. } => ("release", ino),
+        Op::Opendir { ino, .. } => ("opendir", ino),
+        Op::Readdir { ino, .. } => ("readdir", ino),
+        Op::Releasedir { ino, .. } => ("releasedir", ino),
+        Op::Read { ino, .. } => ("read", ino),
+        Op::ReadPages { ino, .. } => ("read-pages", ino),
+        Op::Write { ino, .. } => ("write", ino),
+        Op::Flush { ino, .. } => ("flush", ino),
+        Op::Fsync { ino, .. } => ("fsync", ino),
+        Op::Fallocate { ino, .. } => ("fallocate", ino),
+        Op::Lseek { ino, .. } => ("lseek", ino),
+        Op::Getxattr { ino, .. } => ("getxattr", ino),
+        Op::Setxattr { ino, .. } => ("setxattr", ino),
+        Op::Listxattr { ino, .. } => ("listxattr", ino),
+        Op::Removexattr { ino, .. } => ("removexattr", ino),
+        Op::Statfs => return ("statfs", None),
+        Op::Query(_) => return ("query", None),
+    };
+    (name, Some(*ino))
+}
+
+fn errno_name(error: OpError) -> &'static str {
+    match error {
+        OpError::NotPermitted => "EPERM",
+        OpError::NotFound => "ENOENT",
+        OpError::Interrupted => "EINTR",
+        OpError::Io => "EIO",
+        OpError::NoSuchAddress => "ENXIO",
+        OpError::TooBig => "E2BIG",
+        OpError::BadHandle => "EBADF",
+        OpError::Again => "EAGAIN",
+        OpError::NoMemory => "ENOMEM",
+        OpError::AccessDenied => "EACCES",
+        OpError::Busy => "EBUSY",
+        OpError::Exists => "EEXIST",
+        OpError::CrossDevice => "EXDEV",
+        OpError::NotDirectory => "ENOTDIR",
+        OpError::IsDirectory => "EISDIR",
+        OpError::Invalid => "EINVAL",
+        OpError::TooManyOpen => "ENFILE",
+        OpError::FileTooBig => "EFBIG",
+        OpError::NoSpace => "ENOSPC",
+        OpError::ReadOnly => "EROFS",
+        OpError::TooManyLinks => "EMLINK",
+        OpError::Range => "ERANGE",
+        OpError::Deadlock => "EDEADLK",
+        OpError::NoLocks => "ENOLCK",
+        OpError::NameTooLong => "ENAMETOOLONG",
+        OpError::NotEmpty => "ENOTEMPTY",
+        OpError::Loop => "ELOOP",
+        OpError::NoData => "ENODATA",
+        OpError::NotSupported => "EOPNOTSUPP",
+        OpError::Stale => "ESTALE",
+        OpError::Quota => "EDQUOT",
+    }
+}

@@ -1,0 +1,236 @@
+//! The server's debug events. Each `trace_*` method returns at once while tracing is off.
+//!
+//! Election events come from comparing the voter's public state after each step with the state
+//! that was last reported, so the voter itself has no emit points.
+
+use super::table::{Stage, Work};
+use super::{Phase, Server};
+use crate::format::quorum::{SLOTS, Slot, State};
+use crate::format::wire::ErrorCode;
+use crate::format::{ClientId, CommitNo, Term};
+use crate::lock::{ToClient, ToServer};
+use crate::net::SessionId;
+use crate::quorum::{Role, Sight};
+use crate::trace::{Filter, TraceEvent, Traced, Tracer};
+use outrider_hal::Instant;
+
+/// The server's tracer, and the values that it last reported.
+#[derive(Default)]
+pub(super) struct ServerTrace<'m> {
+    pub(super) tracer: Tracer<'m>,
+    role: Option<Role>,
+    phase: Option<&'static str>,
+    slots: [SeenSlot; SLOTS],
+}
+
+/// The last reported contents of a quorum slot.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum SeenSlot {
+    #[default]
+    Nothing,
+    Unreadable,
+    Valid {
+        state: State,
+        term: Term,
+        seq: u64,
+        changed_at: Instant,
+    },
+}
+
+/// A step in the life of a request in the server's table.
+#[derive(Clone, Copy)]
+pub(super) enum WorkStep {
+    Queued,
+    Throttled,
+    Joined(CommitNo),
+    Done,
+    Refused(ErrorCode),
+    Pending(&'static str),
+}
+
+impl<'m> Traced<'m> for Server<'m> {
+    fn tracer(&mut self) -> &mut Tracer<'m> {
+        &mut self.trace.tracer
+    }
+
+    fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
+        let trace = &mut self.trace;
+        trace.tracer.set_filter(now, filter);
+        (trace.role, trace.phase, trace.slots) = Default::default();
+        self.trace_election(now);
+        for index in 0..self.office.table.slots.len() {
+            let stage = match self.office.table.slots[index].stage {
+                Stage::Free => continue,
+                Stage::Ready => "ready",
+                Stage::Parked => "waiting",
+                Stage::Held => "throttled",
+                Stage::Joined(_) => "committing",
+                Stage::Doubted(_) => "corrupt-block",
+            };
+            self.trace_work(now, index, WorkStep::Pending(stage));
+        }
+    }
+}
+
+impl Server<'_> {
+    #[inline]
+    pub(super) fn emit(&mut self, now: Instant, event: TraceEvent) {
+        self.trace.tracer.emit(now, event);
+    }
+
+    /// Records how the quorum slots, the role and the phase have changed since the last call.
+    #[inline]
+    pub(super) fn trace_election(&mut self, now: Instant) {
+        if self.trace.tracer.is_enabled() {
+            self.trace.tracer.set_now(now);
+            Slot::ALL.into_iter().for_each(|slot| self.trace_slot(now, slot));
+            self.trace_role(now);
+            let phase = phase_name(self.phase);
+            if self.trace.phase.replace(phase) != Some(phase) {
+                self.emit(now, TraceEvent::LeaderPhaseChanged { phase });
+            }
+        }
+    }
+
+    fn trace_slot(&mut self, now: Instant, slot: Slot) {
+        let ServerTrace { tracer, slots, .. } = &mut self.trace;
+        let seen = &mut slots[slot.index()];
+        let reason = match self.voter.sight(slot) {
+            Sight::Unread | Sight::Blank => return,
+            Sight::Invalid(_) => "corrupt",
+            Sight::Unreadable(_) => "io-error",
+            Sight::Valid(ballot) => {
+                let new = (ballot.state, ballot.term);
+                let event = match *seen {
+                    SeenSlot::Valid { seq, .. } if seq == ballot.seq => return,
+                    SeenSlot::Valid { state, term, .. } if (state, term) == new => {
+                        TraceEvent::Heartbeat { slot, seq: ballot.seq }
+                    }
+                    SeenSlot::Valid { .. } | SeenSlot::Nothing | SeenSlot::Unreadable => {
+                        TraceEvent::SlotChanged { slot, state: new.0, term: new.1 }
+                    }
+                };
+                let (state, term) = new;
+                *seen = SeenSlot::Valid { state, term, seq: ballot.seq, changed_at: now };
+                return tracer.emit(now, event);
+            }
+        };
+        if core::mem::replace(seen, SeenSlot::Unreadable) != SeenSlot::Unreadable {
+            tracer.emit(now, TraceEvent::SlotUnreadable { slot, reason });
+        }
+    }
+
+    fn trace_role(&mut self, now: Instant) {
+        let role = self.voter.role();
+        if self.trace.role.replace(role) == Some(role) {
+            return;
+        }
+        if let Role::Standing(_) = role {
+            for slot in Slot::ALL.into_iter().filter(|slot| *slot != self.config.slot) {
+                if let SeenSlot::Valid { state, term, changed_at, .. } =
+                    self.trace.slots[slot.index()]
+                    && state.is_active()
+                {
+                    let ms_ago = now.since(changed_at).as_millis() as u64;
+                    self.trace.tracer.emit(now, TraceEvent::SlotIdle { slot, term, ms_ago });
+                }
+            }
+        }
+        let (role, term) = match role {
+            Role::Starting => ("starting", None),
+            Role::Following => ("standby", None),
+            Role::Standing(term) => ("candidate", Some(term)),
+            Role::Leading(term) => ("leader", Some(term)),
+            Role::Draining(term) => ("stepping-down", Some(term)),
+            Role::Stopping => ("stopping", None),
+            Role::Stopped => ("stopped", None),
+            Role::Refused(_) => ("refused", None),
+        };
+        self.emit(now, TraceEvent::RoleChanged { role, term });
+    }
+
+    /// Records a step of the request in this slot of the table.
+    #[inline]
+    pub(super) fn trace_work(&mut self, now: Instant, index: usize, step: WorkStep) {
+        if !self.trace.tracer.is_enabled() {
+            return;
+        }
+        let slot = &self.office.table.slots[index];
+        let (client, work) = (slot.client, work_name(&slot.work));
+        // Only a client's request has a number. The field is stale for the server's own work.
+        let number = if slot.asked.is_some() { slot.number } else { 0 };
+        let event = match step {
+            WorkStep::Queued => TraceEvent::WorkQueued { client, work, number },
+            WorkStep::Throttled => TraceEvent::WorkThrottled { client, work, number },
+            WorkStep::Joined(commit) => TraceEvent::CommitJoined { client, work, number, commit },
+            WorkStep::Done => TraceEvent::WorkDone { client, work, number },
+            WorkStep::Refused(error) => TraceEvent::WorkRefused { client, work, number, error },
+            WorkStep::Pending(stage) => TraceEvent::WorkPending { client, work, number, stage },
+        };
+        self.emit(now, event);
+    }
+
+    #[inline]
+    pub(super) fn trace_lock_received(&mut self, now: Instant, client: ClientId, ask: &ToServer) {
+        let event = match *ask {
+            ToServer::Request { name: lock, mode } => {
+                TraceEvent::LockRequestReceived { client, lock, mode }
+            }
+            ToServer::Release { name: lock, generation, kept } => {
+                TraceEvent::ReleaseReceived { client, lock, kept, generation }
+            }
+        };
+        self.emit(now, event);
+    }
+
+    #[inline]
+    pub(super) fn trace_lock_sent(&mut self, session: SessionId, message: &ToClient) {
+        if !self.trace.tracer.is_enabled() {
+            return;
+        }
+        let client = self.sessions.client(session).unwrap_or_default();
+        let event = match *message {
+            ToClient::Grant { name: lock, generation, mode } => {
+                TraceEvent::GrantSent { client, lock, mode, generation }
+            }
+            ToClient::Revoke { name: lock, generation, to } => {
+                TraceEvent::RevokeSent { client, lock, to, generation }
+            }
+            ToClient::Refuse { name: lock, mode, refusal: reason } => {
+                TraceEvent::RefusalSent { client, lock, mode, reason }
+            }
+            ToClient::Recover { .. } => return,
+        };
+        self.emit(self.trace.tracer.now(), event);
+    }
+}
+
+fn phase_name(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Following => "none",
+        Phase::Loading(_) => "finding-root",
+        Phase::TakingOver(_) => "first-commit",
+        Phase::Reading(_) => "loading-clients",
+        Phase::Serving(_) => "serving",
+        Phase::Ending { .. } => "ending-term",
+    }
+}
+
+fn work_name(work: &Work) -> &'static str {
+    match work {
+        Work::Load(_) => "load-clients",
+        Work::EnterFreed => "free-extents",
+        Work::FreeQuarantined { .. } => "free-quarantined",
+        Work::Compact => "pick-compaction",
+        Work::Merge => "local-compaction",
+        Work::Compacted { .. } => "compaction-result",
+        Work::CompactReady { .. } => "compaction-ready",
+        Work::GiveBack { .. } => "cancel-compaction",
+        Work::Greet { .. } => "greeting",
+        Work::Loan => "loan",
+        Work::Transaction { .. } => "transaction",
+        Work::Farewell => "farewell",
+        Work::Evict(_) => "eviction",
+        Work::Note(_) => "update-client",
+    }
+}

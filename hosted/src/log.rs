@@ -1,0 +1,97 @@
+//! Logging through `tracing`: the process-wide filter, and the functions for operator messages.
+//!
+//! ```text
+//!   error(), warn(), notice(), info(), tracing::debug!() --+
+//!                                                          +--> subscriber --> output
+//!   core's Tracer --> events (queue, thread "log") --------+        ^
+//!                                                                   |
+//!   OUTRIDER_LOG, -v, -q, --log-level, -o log=, control --> filter -+
+//! ```
+//!
+//! # Invariants
+//!
+//! * One event is one line. Control characters are escaped.
+//! * Errors pass every filter.
+//! * No log output is written under a node's lock, and a stalled system log blocks only the thread
+//!   that writes the core's debug events.
+//!
+//! The subscriber is our own: `tracing-journald` blocks when journald does, and the filters of
+//! `tracing-subscriber` have no level between `info` and `warn` and accept misspelled targets.
+
+pub mod control;
+mod events;
+mod filter;
+mod output;
+mod subscriber;
+
+pub(crate) use events::Forwarder;
+pub use events::flush;
+pub use filter::{apply, current, set_level};
+pub use output::to_system_log;
+pub use outrider_core::trace::{Directives, Filter, Level};
+
+use std::process::Command;
+use subscriber::install;
+
+/// The environment variable with the initial filter.
+const ENVIRONMENT: &str = "OUTRIDER_LOG";
+
+/// Sets logging up for the program, with the filter from the environment.
+pub fn init() {
+    install();
+    if let Some(text) = std::env::var_os(ENVIRONMENT).filter(|text| !text.is_empty()) {
+        let text = text.to_string_lossy();
+        match Directives::parse(&text) {
+            Ok(directives) => apply(&directives),
+            Err(error) => warn(&format!("ignoring {ENVIRONMENT}={text}: {error}")),
+        }
+    }
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        // The events before a panic are the ones that explain it.
+        flush();
+        if output::is_system_log() {
+            error(&panic.to_string());
+        }
+        default_hook(panic);
+    }));
+}
+
+/// Makes a child process start with this process's current filter.
+pub fn pass_filter_to(command: &mut Command) {
+    command.env(ENVIRONMENT, current().to_string());
+}
+
+/// Logs a failure.
+pub fn error(message: &str) {
+    at(Level::Error, message);
+}
+
+/// Logs a condition that an operator should look at.
+pub fn warn(message: &str) {
+    at(Level::Warning, message);
+}
+
+/// Logs a change of state. This is the least severe level that is shown by default.
+pub fn notice(message: &str) {
+    at(Level::Notice, message);
+}
+
+/// Logs a routine event, which `-v` shows.
+pub fn info(message: &str) {
+    at(Level::Info, message);
+}
+
+/// Logs a message at a level that is chosen at run time.
+pub fn at(level: Level, message: &str) {
+    install();
+    match level {
+        Level::Error => tracing::error!("{message}"),
+        Level::Warning => tracing::warn!("{message}"),
+        // `tracing` has no such level. The subscriber recognises the field.
+        Level::Notice => tracing::info!(notice = true, "{message}"),
+        Level::Info => tracing::info!("{message}"),
+        Level::Debug => tracing::debug!("{message}"),
+        Level::Trace => tracing::trace!("{message}"),
+    }
+}
