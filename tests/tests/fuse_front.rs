@@ -27,7 +27,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -41,6 +41,8 @@ struct Served {
     news: Mutex<Sender<News>>,
     flushes: AtomicU32,
     links_read: AtomicU32,
+    /// The connection is being aborted, so the kernel may no longer wait for a reply.
+    is_aborted: AtomicBool,
 }
 
 /// What happened to parked requests.
@@ -74,7 +76,7 @@ impl Served {
             (_, Ok(done)) => self.replies.reply(id, Ok(done.reply), &done.data),
             (_, Err(error)) => self.replies.reply(id, Err(error), &[]),
         };
-        assert_eq!(delivered, Delivery::Done);
+        assert!(delivered == Delivery::Done || self.is_aborted.load(Ordering::SeqCst));
     }
 
     fn take_parked(&self, id: RequestId) -> Request<Buffer> {
@@ -94,6 +96,10 @@ impl Filesystem for Served {
                 self.parked.lock().unwrap().push((id, request));
                 // A test that doesn't listen any more has failed, and says why itself.
                 let _ = self.news.lock().unwrap().send(News::Parked(id));
+            }
+            Op::Lookup { name, .. } if name.bytes() == b"panics" => {
+                self.news.lock().unwrap().send(News::Parked(id)).unwrap();
+                panic!("the test asks for this panic");
             }
             _ => self.answer(id, &request),
         }
@@ -123,6 +129,12 @@ struct Rig {
     news: Receiver<News>,
     at: PathBuf,
     dir: tempfile::TempDir,
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        self.served.is_aborted.store(true, Ordering::SeqCst);
+    }
 }
 
 /// Counts a test that can't be made here.
@@ -158,6 +170,7 @@ fn serve(at: &Path, options: &Options) -> std::io::Result<(Mount, Arc<Served>, R
             news: Mutex::new(sender),
             flushes: AtomicU32::new(0),
             links_read: AtomicU32::new(0),
+            is_aborted: AtomicBool::new(false),
         });
         made = Some(Arc::clone(&served));
         served
@@ -555,11 +568,26 @@ fn aborting_frees_who_waits() {
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
         let News::Parked(id) = rig.next_news() else { panic!("not parked") };
+        rig.served.is_aborted.store(true, Ordering::SeqCst);
         rig.mount.abort().unwrap();
         assert!(waiter.join().unwrap().is_err());
         assert_eq!(rig.mount.replies().reply(id, Err(OpError::Io), &[]), Delivery::Gone);
     });
     rig.mount.wait();
+}
+
+/// Tests unwind, and a reader that kept its token would leave the others asleep for ever.
+#[test]
+fn panic_in_a_reader_thread_does_not_hang_unmount() {
+    let Some(rig) = rig() else { return };
+    let at = rig.path("panics");
+    thread::scope(|scope| {
+        let waiter = scope.spawn(move || fs::metadata(at));
+        let News::Parked(_) = rig.next_news() else { panic!("the lookup did not arrive") };
+        fs::metadata(rig.path("")).unwrap();
+        drop(rig);
+        assert!(waiter.join().unwrap().is_err());
+    });
 }
 
 #[test]

@@ -121,9 +121,12 @@ impl Intake {
         ROLE.get() == Role::Aside
     }
 
-    /// It has found that the connection has ended. So will the next.
+    /// The calling reader exits: releases the token if it holds it, and wakes a spare.
     pub(super) fn pass_turn(&self, device: &OwnedFd) {
-        self.is_taken.store(false, SeqCst);
+        if ROLE.replace(Role::None) == Role::HasTurn {
+            self.steps.fetch_add(self.steps.load(SeqCst) % 2, SeqCst);
+            self.is_taken.store(false, SeqCst);
+        }
         self.arm(device);
     }
 

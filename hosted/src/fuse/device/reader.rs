@@ -37,6 +37,13 @@ pub(super) struct Reader<F> {
     pub(super) landing: Buffer,
 }
 
+impl<F> Drop for Reader<F> {
+    /// Also runs if the thread unwinds, so that the other readers go on.
+    fn drop(&mut self) {
+        self.device.intake.pass_turn(&self.device.fd);
+    }
+}
+
 impl<F: Filesystem> Reader<F> {
     /// Reads until the connection ends.
     pub(super) fn run(mut self) {
@@ -68,7 +75,6 @@ impl<F: Filesystem> Reader<F> {
         if end != Errno::NODEV {
             device.aborted.store(true, Ordering::Relaxed);
         }
-        device.intake.pass_turn(&device.fd);
     }
 
     /// A request has come: its head, and so many bytes more. `message` is room to join them.
