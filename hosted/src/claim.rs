@@ -23,7 +23,7 @@
 //!   If another process has it, root listens in the [runtime directory](runtime_dir) instead, and
 //!   other users share nothing. The claim itself never depends on the name.
 
-use crate::host::runtime_dir;
+use outrider_hosted::host::runtime_dir;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{
@@ -54,7 +54,7 @@ const BIND_DELAY: Duration = Duration::from_millis(20);
 
 /// A part in the device, until the process ends.
 #[derive(Debug)]
-pub struct Claim(Arc<Shared>);
+pub(crate) struct Claim(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -64,7 +64,7 @@ struct Shared {
 
 /// What trying to get a part has come to.
 #[derive(Debug)]
-pub enum Tried {
+pub(crate) enum Tried {
     /// It is here.
     Taken(Claim),
     /// Somebody has the device who hands nothing on: another program, another user, or one in
@@ -80,7 +80,7 @@ impl Claim {
     /// # Errors
     ///
     /// If the device can't be opened, or the system has no sockets to give.
-    pub fn try_take(device: &Path, name: &str) -> io::Result<Tried> {
+    pub(crate) fn try_take(device: &Path, name: &str) -> io::Result<Tried> {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(OFlags::EXCL.bits().cast_signed());
         let shared = match options.open(device) {
@@ -100,7 +100,7 @@ impl Claim {
 
     /// The device, open for reading.
     #[must_use]
-    pub fn device(&self) -> &File {
+    pub(crate) fn device(&self) -> &File {
         &self.0.device
     }
 }

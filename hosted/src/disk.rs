@@ -19,7 +19,7 @@
 //!   mixed, they would not see each other's writes. Direct is tried first, and what can't do it
 //!   (some file systems) can't for any user.
 //! * **A thread waits in each write.** That a process has ended is proof that it writes no more: to
-//!   who takes its [slot](crate::host::SlotLock), to its [witness](crate::witness), to an operator.
+//!   who takes its [slot](crate::host::SlotLock), to its watchdog, to an operator.
 //!   A process outlasts the calls of its threads, but not what it has submitted through io_uring.
 //!   So only reads go there.
 //!

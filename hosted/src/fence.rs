@@ -21,8 +21,8 @@
 //!
 //! What this module deliberately doesn't know: who is to be fenced, and when it is tried again.
 
-use crate::host::show_id;
-use crate::report::{tell, warn};
+use outrider_hosted::host::show_id;
+use outrider_hosted::report::{tell, warn};
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
@@ -40,20 +40,20 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// How long the program may take.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// How often it is looked at.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Who is asked to fence, from beside the node.
 #[derive(Debug)]
-pub struct Fencing {
+pub(crate) struct Fencing {
     to: Sender<Fence>,
     ends: Arc<AtomicBool>,
 }
 
 impl Fencing {
     /// Passes on who is to be fenced. Doesn't wait.
-    pub fn ask(&self, fence: Fence) {
+    pub(crate) fn ask(&self, fence: Fence) {
         // Its thread lives as long as this.
         let _ = self.to.send(fence);
     }
@@ -67,7 +67,7 @@ impl Drop for Fencing {
 
 /// The thread that fences; not started yet.
 #[derive(Debug)]
-pub struct Fencer {
+pub(crate) struct Fencer {
     program: Program,
     from: Receiver<Fence>,
     ends: Arc<AtomicBool>,
@@ -85,7 +85,7 @@ struct Program {
 
 /// A fencer that runs this program, and what asks it.
 #[must_use]
-pub fn fencer(path: &Path, device: &Path, volume: &Super, own: Machine) -> (Fencing, Fencer) {
+pub(crate) fn fencer(path: &Path, device: &Path, volume: &Super, own: Machine) -> (Fencing, Fencer) {
     let (to, from) = channel();
     let ends = Arc::new(AtomicBool::new(false));
     let program = Program {
@@ -100,7 +100,7 @@ pub fn fencer(path: &Path, device: &Path, volume: &Super, own: Machine) -> (Fenc
 
 /// Whether this can be run, as far as its permissions say.
 #[must_use]
-pub fn is_program(path: &Path) -> bool {
+pub(crate) fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
 }
 
@@ -111,7 +111,7 @@ impl Fencer {
     /// # Errors
     ///
     /// If there is no thread to be had.
-    pub fn start(
+    pub(crate) fn start(
         self,
         told: impl Fn(ClientId, bool) + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {

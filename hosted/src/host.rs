@@ -147,7 +147,7 @@ pub fn runtime_dir() -> io::Result<&'static Path> {
 }
 
 /// The name under which this host's users of a volume on a block device share their
-/// [claim](crate::claim) to it.
+/// exclusive open to it.
 #[must_use]
 pub fn claim_name(volume: &Super, device: u64) -> String {
     let name = digest(b"outrider device", volume, &device.to_le_bytes());

@@ -6,7 +6,7 @@
 //!
 //! What this module deliberately doesn't know: what is said.
 
-use crate::text::plain;
+use outrider_hosted::text::plain;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ const NAME: &str = "outrider-last-word";
 
 /// The last word of this process, or of another one.
 #[derive(Debug)]
-pub struct LastWord(File);
+pub(crate) struct LastWord(File);
 
 impl LastWord {
     /// That of this process, which has said nothing yet.
@@ -26,7 +26,7 @@ impl LastWord {
     /// # Errors
     ///
     /// If the system has no files to give.
-    pub fn new() -> io::Result<LastWord> {
+    pub(crate) fn new() -> io::Result<LastWord> {
         Ok(LastWord(File::from(memfd_create(NAME, MemfdFlags::CLOEXEC)?)))
     }
 
@@ -35,13 +35,13 @@ impl LastWord {
     /// # Errors
     ///
     /// If there is no memory.
-    pub fn say(&mut self, what: &str) -> io::Result<()> {
+    pub(crate) fn say(&mut self, what: &str) -> io::Result<()> {
         self.0.write_all(format!("{}\n", plain(what)).as_bytes())
     }
 
     /// That of another process. None if it has none, or this user may not hear it.
     #[must_use]
-    pub fn of(process: Pid) -> Option<LastWord> {
+    pub(crate) fn of(process: Pid) -> Option<LastWord> {
         let open = fs::read_dir(format!("/proc/{}/fd", process.as_raw_pid())).ok()?;
         let shown = format!("/memfd:{NAME} (deleted)");
         let is_it = |path: &Path| fs::read_link(path).is_ok_and(|file| file == Path::new(&shown));
@@ -54,7 +54,7 @@ impl LastWord {
     /// # Errors
     ///
     /// Those of the system.
-    pub fn hear(mut self) -> io::Result<Option<String>> {
+    pub(crate) fn hear(mut self) -> io::Result<Option<String>> {
         let mut said = String::new();
         self.0.read_to_string(&mut said)?;
         Ok(said.lines().next_back().map(str::to_owned))

@@ -8,13 +8,10 @@
 //!   [`net`] only does what is ready. It sleeps in one place, [`wait`].
 
 pub mod behind;
-pub mod claim;
 pub mod clock;
 pub mod disk;
-pub mod fence;
 pub mod fuse;
 pub mod host;
-pub mod last_word;
 pub mod late_writes;
 pub mod log;
 pub mod memory;
@@ -29,4 +26,3 @@ pub mod signals;
 pub mod sys;
 pub mod text;
 pub mod wait;
-pub mod witness;

@@ -9,7 +9,11 @@
 //!   and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
 //!   `fuseblk.outrider`.
 
+mod claim;
 mod commands;
+mod fence;
+mod last_word;
+mod witness;
 
 use clap::Parser;
 use clap::error::ErrorKind;

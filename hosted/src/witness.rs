@@ -42,7 +42,7 @@
 //!   it, [`watch`] gives that name: nothing of it is under way any more, which is proof for the
 //!   leader.
 //! * It holds a mount's connection to the kernel too, where the system lets it, and
-//!   [winds that up](crate::fuse::Spare::wind_up) when the mount has ended, or can't without that.
+//!   [winds that up](outrider_hosted::fuse::Spare::wind_up) when the mount has ended, or can't without that.
 //!
 //! # What it doesn't give
 //!
@@ -57,11 +57,11 @@
 //! What this module deliberately doesn't know: what the node is, and its clockwork; deadlines are
 //! absolute times of `CLOCK_BOOTTIME`, which both read.
 
-use crate::clock::BootClock;
-use crate::fuse::{Connection, Spare};
-use crate::pause::missed;
-use crate::report::{hand_on, warn};
-use crate::sys::procfs::Process;
+use outrider_hosted::clock::BootClock;
+use outrider_hosted::fuse::{Connection, Spare};
+use outrider_hosted::pause::missed;
+use outrider_hosted::report::{hand_on, warn};
+use outrider_hosted::sys::procfs::Process;
 use outrider_core::format::ClientId;
 use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -80,16 +80,16 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 /// The command that is the witness, for the program's own use.
-pub const COMMAND: &str = "witness";
+pub(crate) const COMMAND: &str = "witness";
 
 /// How long a node that has stopped acting may wait for its transfers.
-pub const SUSPENDED_FOR: Duration = Duration::from_secs(60);
+pub(crate) const SUSPENDED_FOR: Duration = Duration::from_secs(60);
 
 /// A witness that sees the end of a deadline so much later has stood still itself.
 const LATE: Duration = Duration::from_secs(1);
 
 /// How long a node may then take to report. It looks at its clock within a second: see
-/// [`wait`](crate::wait::wait).
+/// [`wait`](outrider_hosted::wait::wait).
 const AWAKE_FOR: Duration = Duration::from_secs(3);
 
 /// How often it is looked whether a mount has been killed and can't end. Nothing tells of that.
@@ -98,7 +98,7 @@ const DYING_LOOK: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// How long after the end of its lease a node may take to say that it has stopped acting. Others
 /// take a lease for over a quarter of its length after its end, less what clocks may drift.
 #[must_use]
-pub fn grace(lease: Duration) -> Duration {
+pub(crate) fn grace(lease: Duration) -> Duration {
     lease / 10
 }
 
@@ -106,13 +106,13 @@ pub fn grace(lease: Duration) -> Duration {
 /// window, which is no shorter counted from when the lease was asked for. So this is most of what
 /// lies between the two: a mount that was stopped for less can go on.
 #[must_use]
-pub fn mount_grace(lease: Duration, recovery: Duration) -> Duration {
+pub(crate) fn mount_grace(lease: Duration, recovery: Duration) -> Duration {
     recovery.saturating_sub(lease) * 3 / 4
 }
 
 /// How a node stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
+pub(crate) enum Report {
     /// It doesn't act, and nothing that it did is under way.
     Quiet,
     /// It may act until then, and will report again soon after at the latest.
@@ -136,11 +136,11 @@ impl Report {
 
 /// How servers know a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Name {
+pub(crate) struct Name {
     /// Its number.
-    pub client: ClientId,
+    pub(crate) client: ClientId,
     /// What it was given at its start, which no other has.
-    pub nonce: [u8; 16],
+    pub(crate) nonce: [u8; 16],
 }
 
 /// What goes through the pipe.
@@ -211,16 +211,16 @@ impl Report {
 
 /// The mount that a witness stands beside.
 #[derive(Debug, Clone)]
-pub struct Ward {
+pub(crate) struct Ward {
     /// The volume's device.
-    pub device: PathBuf,
+    pub(crate) device: PathBuf,
     /// How long its kernel may go by what it was told, after its end.
-    pub believed: Duration,
+    pub(crate) believed: Duration,
 }
 
 /// The node's end of the pipe. Without it the witness knows that the node is about to end.
 #[derive(Debug)]
-pub struct Witness {
+pub(crate) struct Witness {
     pipe: ChildStdin,
     child: Child,
     last: Report,
@@ -236,7 +236,7 @@ impl Witness {
     /// # Errors
     ///
     /// If the program can't be started a second time.
-    pub fn start(grace: Duration, logs: bool, mount: Option<&Ward>) -> io::Result<Witness> {
+    pub(crate) fn start(grace: Duration, logs: bool, mount: Option<&Ward>) -> io::Result<Witness> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("outrider").arg(COMMAND);
         hand_on(&mut command);
@@ -267,7 +267,7 @@ impl Witness {
     /// # Errors
     ///
     /// If there is no witness any more, or it has not listened for thousands of reports.
-    pub fn report(&mut self, report: Report) -> io::Result<()> {
+    pub(crate) fn report(&mut self, report: Report) -> io::Result<()> {
         let report = report.earlier(missed());
         if report != self.last {
             self.say(Message::Stands(report))?;
@@ -281,7 +281,7 @@ impl Witness {
     /// # Errors
     ///
     /// Those of [`report`](Self::report).
-    pub fn name(&mut self, name: Name) -> io::Result<()> {
+    pub(crate) fn name(&mut self, name: Name) -> io::Result<()> {
         if !self.named {
             self.say(Message::Named(name))?;
             self.named = true;
@@ -295,7 +295,7 @@ impl Witness {
     /// # Errors
     ///
     /// Those of [`report`](Self::report).
-    pub fn share(&mut self, connection: Connection) -> io::Result<()> {
+    pub(crate) fn share(&mut self, connection: Connection) -> io::Result<()> {
         if !self.shared {
             self.say(Message::Mounted(connection))?;
             self.shared = true;
@@ -308,7 +308,7 @@ impl Witness {
     /// # Errors
     ///
     /// Those of [`report`](Self::report).
-    pub fn left(&mut self) -> io::Result<()> {
+    pub(crate) fn left(&mut self) -> io::Result<()> {
         self.say(Message::Left)
     }
 
@@ -319,7 +319,7 @@ impl Witness {
     }
 
     /// Waits for the end of a witness that doesn't listen any more.
-    pub fn bury(mut self) {
+    pub(crate) fn bury(mut self) {
         // If it still runs, it is of no use.
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -327,7 +327,7 @@ impl Witness {
 
     /// Its process.
     #[must_use]
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 }
@@ -355,10 +355,10 @@ struct Watch {
 ///
 /// If that is not the parent, or the system can't watch it. Standard input then ends, and the node
 /// learns of it.
-pub fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Result<Option<Name>> {
+pub(crate) fn watch(pid: u32, grace: Duration, mut reports: impl Read + AsFd) -> io::Result<Option<Name>> {
     // Whoever stops the node by a signal to all its processes means the node. It ends, and then
     // this does.
-    let _signals = crate::signals::Signals::catch()?;
+    let _signals = outrider_hosted::signals::Signals::catch()?;
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(ErrorKind::InvalidInput)?;
     let node = pidfd_open(raw, PidfdFlags::empty())?;
     if getppid() != Some(raw) {

@@ -1,4 +1,4 @@
-//! Every decoder with bytes nobody meant: targets are the tests in `tests/tests/fuzz.rs`.
+//! Every decoder with bytes nobody meant: targets are the tests in `tests/tests/simulated/fuzz.rs`.
 
 use crate::tools::{Failure, cargo, succeed};
 use clap::Args;

@@ -4,7 +4,7 @@
 //!
 //! * Who makes a volume, or configures it anew, has the device alone. Servers and mounts have it
 //!   together, and a block device so that other programs are refused as well: see
-//!   [`outrider_hosted::claim`].
+//!   [`crate::claim`].
 //! * Either kind is locked too, by flock(2), which is all there is for a file.
 //!
 //! What this module deliberately doesn't know: other hosts, and what the device is used for.
@@ -14,7 +14,7 @@ use super::device::system;
 use super::users::{System, has_strangers, users};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Clock;
-use outrider_hosted::claim::{Claim, Tried};
+use crate::claim::{Claim, Tried};
 use outrider_hosted::clock::BootClock;
 use outrider_hosted::host::claim_name;
 use outrider_hosted::report::tell;

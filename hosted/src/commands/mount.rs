@@ -52,7 +52,7 @@ use outrider_hosted::clock::{BootClock, SystemEntropy};
 use outrider_hosted::disk::{Access, FileDevice};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::host::{clock_ms, machine};
-use outrider_hosted::last_word::LastWord;
+use crate::last_word::LastWord;
 use outrider_hosted::log::{self, control};
 use outrider_hosted::memory::{keep_resident, measured_region, serve_reclaim, share_heap};
 use outrider_hosted::mount::{
@@ -66,7 +66,7 @@ use outrider_hosted::pause::watch_or_tell;
 use outrider_hosted::report::{Level, hand_on, tell, tell_at, tell_from, to_system_log, warn};
 use outrider_hosted::signals::{Request, Signals};
 use outrider_hosted::wait::Bell;
-use outrider_hosted::witness::{Name, Report, Ward, Witness, mount_grace};
+use crate::witness::{Name, Report, Ward, Witness, mount_grace};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;

@@ -38,7 +38,7 @@ use outrider_core::server::{
 use outrider_hal::{Clock, Endpoint, Entropy, Instant};
 use outrider_hosted::clock::{BootClock, SystemEntropy};
 use outrider_hosted::disk::{Access, FileDevice};
-use outrider_hosted::fence::{Fencing, fencer, is_program};
+use crate::fence::{Fencing, fencer, is_program};
 use outrider_hosted::host::{self, FileLock, SlotLock, lock_in_file, machine};
 use outrider_hosted::late_writes::held_for;
 use outrider_hosted::log::{self, Level, control, notice, to_system_log, warn};
@@ -50,7 +50,7 @@ use outrider_hosted::service_manager;
 use outrider_hosted::signals::{Request, Signals};
 use outrider_hosted::text::plain;
 use outrider_hosted::wait::Bell;
-use outrider_hosted::witness::{Report, Witness, grace};
+use crate::witness::{Report, Witness, grace};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener};

@@ -11,7 +11,7 @@ use super::Failure;
 use super::device::system;
 use super::mount::LEFT;
 use clap::Args;
-use outrider_hosted::last_word::LastWord;
+use crate::last_word::LastWord;
 use outrider_hosted::mount::PID_XATTR;
 use outrider_hosted::mounts::marker::{FoundMarker, has_marker};
 use outrider_hosted::mounts::{Mounted, Stranger, enter_namespace};

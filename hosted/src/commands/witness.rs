@@ -1,5 +1,5 @@
 //! `outrider witness`: what a server, or a mount, starts beside itself. See
-//! [`outrider_hosted::witness`].
+//! [`crate::witness`].
 //!
 //! When a mount has ended that had not left, its witness tells the leader, which then waits no
 //! longer for what the mount might still write.
@@ -21,7 +21,7 @@ use clap::Args;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, Gone, ServerAnswer};
 use outrider_hosted::report::{tell, to_system_log, warn};
-use outrider_hosted::witness::{Name, watch};
+use crate::witness::{Name, watch};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};

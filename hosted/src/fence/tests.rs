@@ -77,7 +77,7 @@ fn one_that_hangs_is_killed_with_all_it_has_started() {
     assert!(hanging.run(&FENCE, &AtomicBool::new(false)).unwrap_err().contains("killed"));
     assert!(began.elapsed() < Duration::from_secs(30));
     let pid = std::fs::read_to_string(dir.path().join("pid")).unwrap();
-    let child = crate::sys::procfs::Process::thread(pid.trim().parse().unwrap()).unwrap();
+    let child = outrider_hosted::sys::procfs::Process::thread(pid.trim().parse().unwrap()).unwrap();
     // It stays a zombie until it is reaped.
     let is_gone = || matches!(child.state(), None | Some('Z'));
     while !is_gone() {

@@ -1,15 +1,15 @@
 //! Tests of the program as people run it, on this machine's kernel: processes, sockets, mounts.
 //! They wait more than they compute.
 
-#[path = "common/beside.rs"]
+#[path = "../common/beside.rs"]
 mod beside;
-#[path = "common/loop_device.rs"]
+#[path = "../common/loop_device.rs"]
 mod loop_device;
-#[path = "common/namespace.rs"]
+#[path = "../common/namespace.rs"]
 mod namespace;
-#[path = "common/process.rs"]
+#[path = "../common/process.rs"]
 mod process;
-#[path = "common/volume.rs"]
+#[path = "../common/volume.rs"]
 mod volume;
 
 mod acls;

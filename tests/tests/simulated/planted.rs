@@ -434,7 +434,7 @@ fn no_finding_is_without_a_case() {
 
 #[test]
 fn the_document_has_every_finding_and_no_other() {
-    let document = include_str!("../../docs/reference/check.md");
+    let document = include_str!("../../../docs/reference/check.md");
     let rows = document.lines().filter_map(|line| line.strip_prefix("| E-")?.split_once(" |"));
     let documented: Vec<String> = rows.map(|(name, _)| format!("E-{name}")).collect();
     let names: Vec<&str> = Id::ALL.iter().map(|id| id.name()).collect();

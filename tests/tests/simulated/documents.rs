@@ -142,7 +142,7 @@ fn what_is_not_there_is_noticed() {
     for line in [
         "by `a_test_that_nobody_has_written`",
         "by `quorum::tests::a_mount_comes_and_goes`",
-        "by `tests/tests/server.rs`: `a_mount_comes_and_goes`",
+        "by `tests/tests/simulated/server.rs`: `a_mount_comes_and_goes`",
         "by `Mutant::Nobody`",
         "in `tests/tests/nothing.rs`",
         "in the scenario `nothing`",
@@ -150,7 +150,7 @@ fn what_is_not_there_is_noticed() {
     ] {
         assert_eq!(missing(line, &sources).len(), 1, "{line}");
     }
-    assert!(missing("`tests/tests/mount.rs`: `a_mount_comes_and_goes`", &sources).is_empty());
+    assert!(missing("`tests/tests/simulated/mount.rs`: `a_mount_comes_and_goes`", &sources).is_empty());
 }
 
 /// Each line of the tables of behaviours and traps names what shows it.
@@ -299,7 +299,7 @@ fn dead_links_are_noticed() {
     let headings = anchors("# What `check` finds\n## A host's end: why?\n## Times\n### Times\n");
     let expected = ["what-check-finds", "a-hosts-end-why", "times", "times-1"];
     assert_eq!(headings, expected.map(str::to_owned).into());
-    assert!(is_file("tests/documents.rs", &files) && is_file("a/b", &files));
+    assert!(is_file("tests/simulated/documents.rs", &files) && is_file("a/b", &files));
     assert!(!is_file("tests/nothing.rs", &files));
 }
 

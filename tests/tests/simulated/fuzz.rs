@@ -165,7 +165,7 @@ fn unhex(text: &str) -> Vec<u8> {
 
 /// The golden vectors of the wire: a name, then lines of bytes.
 fn wire_vectors() -> BTreeMap<String, Vec<u8>> {
-    let text = include_str!("../../core/src/format/wire/golden/version1.hex");
+    let text = include_str!("../../../core/src/format/wire/golden/version1.hex");
     let mut vectors: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let mut name = String::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -240,7 +240,7 @@ fn frames_and_greetings() {
 
 #[test]
 fn locks() {
-    let seeds = line_vectors(include_str!("../../core/src/lock/message/golden.txt"));
+    let seeds = line_vectors(include_str!("../../../core/src/lock/message/golden.txt"));
     fuzz_bytes("locks", 100_000, &seeds, |bytes| {
         let mut accepted = false;
         if let Ok((record, _)) = LockRecord::ref_from_prefix(bytes) {
@@ -265,8 +265,8 @@ fn locks() {
 
 #[test]
 fn items() {
-    let mut seeds = line_vectors(include_str!("../../core/src/format/item/golden.txt"));
-    seeds.extend(line_vectors(include_str!("../../core/src/format/key/golden.txt")));
+    let mut seeds = line_vectors(include_str!("../../../core/src/format/item/golden.txt"));
+    seeds.extend(line_vectors(include_str!("../../../core/src/format/key/golden.txt")));
     fuzz_bytes("items", 100_000, &seeds, |bytes| {
         let mut accepted = false;
         if let Ok((key, _)) = KeyBytes::ref_from_prefix(bytes) {

@@ -14,7 +14,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-const PAGE: &str = include_str!("../../docs/reference/json.md");
+const PAGE: &str = include_str!("../../../docs/reference/json.md");
 const BLOCK: u64 = 4096;
 
 /// What the page says of a command.
