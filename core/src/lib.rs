@@ -19,6 +19,7 @@ pub mod block;
 pub mod btree;
 pub mod check;
 pub mod client;
+mod client_index;
 pub mod crc32c;
 pub mod error;
 pub mod file_locks;
@@ -34,7 +35,6 @@ pub mod node;
 pub mod pump;
 pub mod quorum;
 pub mod quota;
-mod roster;
 pub mod server;
 pub mod store;
 #[cfg(test)]

@@ -23,9 +23,9 @@
 //! * In every level but 0, runs are disjoint and sorted by key.
 
 pub mod build;
-pub mod choose;
 pub mod manifest;
 pub mod merge;
+pub mod picker;
 pub mod range;
 pub mod read;
 pub mod window;

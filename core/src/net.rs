@@ -58,19 +58,19 @@
 //!
 //! This module does not access the volume, find the leader, or interpret requests.
 
-mod asking;
 mod client;
+mod client_greeting;
+mod framed_stream;
 mod greeting;
-mod knock;
-mod line;
-mod log;
+mod reach_probe;
 mod record;
+mod resend_queue;
 mod server;
 mod session;
 
 pub use client::{ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits};
-pub use knock::{Knock, KnockConfig};
-pub use line::LineLimits;
+pub use framed_stream::LineLimits;
+pub use reach_probe::{Knock, KnockConfig};
 pub use record::BadRecord;
 pub use server::{
     LimitsError, ServerSessions, ServerSessionsConfig, ServerSessionsEvent, ServerSessionsLimits,

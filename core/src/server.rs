@@ -38,43 +38,26 @@
 //!
 //! What this module deliberately doesn't know: sockets, the device, and the clock.
 
-mod bulletin;
-mod cards;
+mod clients;
+mod compaction;
 mod config;
 mod counters;
 mod deadlines;
 mod events;
-mod evictions;
-mod fence;
-mod file_locks;
-mod held;
-mod incoming;
-mod jobs;
-mod knocks;
-mod leaving;
 mod limits;
-mod listening;
 mod locks;
-mod members;
-mod merging;
-mod namesakes;
-mod orphans;
-mod readers;
-mod recall;
-mod replays;
-mod reports;
+mod net;
 mod request;
-mod run;
-mod table;
+mod status;
 mod term;
 mod timers;
 mod trace;
 mod transfers;
 
+pub use clients::fence::Fence;
 pub use config::{ServerConfig, ServerTiming, StartError};
 pub use counters::{Counters, MergeCounters};
 pub use events::ServerEvent;
-pub use fence::Fence;
 pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 
 use crate::arena::Arena;
@@ -86,10 +69,10 @@ use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::store::Store;
-use bulletin::Bulletins;
+use clients::eviction_epoch::Bulletins;
 use events::Events;
 use heapless::Deque;
-use knocks::Knocks;
+use net::reach_probes::Knocks;
 use outrider_hal::{Endpoint, Instant, StreamId};
 use request::Scratch;
 use term::Office;

@@ -3,11 +3,11 @@
 //!
 //! * [`trees`]: all the trees and counters that a root leads to.
 //! * [`edits`]: what a request changes in them, described once.
-//! * [`settle`]: what a commit does last: it finds the space for the next one.
-//! * [`kept`]: what is kept from being used again, because somebody reads an older root.
+//! * [`finalize`]: what a commit does last: it finds the space for the next one.
+//! * [`deferred_frees`]: what is kept from being used again, because somebody reads an older root.
 //! * [`loans`]: what a client is lent of one pool.
 //! * [`takeover`]: what a term does first: it puts out of use what others may still write.
-//! * [`gone`]: which leaders of earlier rounds write nothing any more.
+//! * [`fenced`]: which leaders of earlier rounds write nothing any more.
 //!
 //! ```text
 //!   front (the open commit)
@@ -40,12 +40,12 @@
 //!
 //! What this module deliberately doesn't know: who asks for changes, and how claims are read.
 
+pub mod deferred_frees;
 pub mod edits;
-pub mod gone;
-pub mod kept;
+pub mod fenced;
+pub mod finalize;
 pub mod loans;
 pub mod reserves;
-pub mod settle;
 pub mod takeover;
 pub mod trees;
 
@@ -53,9 +53,6 @@ pub mod trees;
 mod tests;
 
 use self::edits::Edits;
-use self::gone::Gone;
-use self::kept::{Keeping, Kept};
-use self::settle::{Earlier, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve, Settling};
 use self::takeover::{Outcome, TakeoverJob, usable_round};
 use self::trees::Trees;
 use crate::arena::{Arena, ArenaFull};
@@ -69,6 +66,9 @@ use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
+use deferred_frees::{Keeping, Kept};
+use fenced::Gone;
+use finalize::{Earlier, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve, Settling};
 use heapless::Vec;
 use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest, Completion, Tag};
 
@@ -354,7 +354,7 @@ impl<'m> Store<'m> {
     }
 
     fn begin_commit(&mut self, reserve: &[Extent], margin: Margin) {
-        settle::give(reserve, &mut self.cache).expect("limits have room for a root's reserve");
+        finalize::give(reserve, &mut self.cache).expect("limits have room for a root's reserve");
         self.settling = Settling::default();
         self.cache.open_commit(self.commit.0, margin);
         self.cache.space().keep_to(self.kept.version(self.commit));

@@ -89,9 +89,9 @@ mod credentials;
 mod decode;
 mod device;
 mod encode;
-mod intake;
 mod mounting;
 mod notify;
+mod reader_token;
 mod spinning;
 mod wire;
 

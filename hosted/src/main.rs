@@ -9,17 +9,16 @@
 //!   and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
 //!   `fuseblk.outrider`.
 
-mod claim;
-mod commands;
-mod fence;
-mod last_word;
-mod witness;
+mod admin;
+mod cli;
+mod daemon;
+mod volume;
 
 use clap::Parser;
 use clap::error::ErrorKind;
-use commands::{Command, Failure, Program, USAGE, report};
-use outrider_hosted::log;
-use outrider_hosted::text::plain;
+use cli::{Command, Failure, Program, USAGE, output};
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
@@ -39,9 +38,9 @@ fn main() -> ExitCode {
 fn run(words: Vec<OsString>) -> u8 {
     let words = spelled_out(words);
     let done = match Program::try_parse_from(&words) {
-        Ok(program) => commands::run(program),
+        Ok(program) => cli::run(program),
         Err(said) if matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
-            report::put(said.to_string().as_bytes()).map(|()| 0)
+            output::put(said.to_string().as_bytes()).map(|()| 0)
         }
         Err(error) => return refuse(&error, &words),
     };
@@ -150,5 +149,5 @@ fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let gap = if missing.is_empty() { "" } else { " " };
     let what = plain(what);
     eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
-    if shown == "check" { commands::FSCK_USAGE } else { USAGE }
+    if shown == "check" { cli::FSCK_USAGE } else { USAGE }
 }

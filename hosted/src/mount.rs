@@ -20,7 +20,7 @@
 //!   for it, or is one of the background requests whose number was agreed on.
 //! * Lending memory to the core never waits. Data of a write stay where the kernel put them.
 //! * Data are moved outside the core's lock. The core hears of it after the last byte, or, of most
-//!   writes, when they are taken: see [`behind`](crate::behind).
+//!   writes, when they are taken: see [`behind`](crate::platform::write_behind).
 //! * Every request is answered once, and its memory is back before that.
 //!
 //! # Order of locks
@@ -42,34 +42,28 @@
 //!
 //! What this module deliberately doesn't know: what an operation does, and who drives the core.
 
-mod ahead;
 mod atime;
 mod blocking_pool;
+mod buffers;
 pub mod coherence;
+mod control;
 mod core;
-mod data;
-mod failed_writes;
-mod front_end;
+mod dispatch;
 mod interrupts;
-mod latency;
+mod io;
 mod limit_log;
-mod memory;
-mod movers;
 mod options;
-mod queries;
-mod report;
-mod streams;
 
 pub use self::core::{Core, CoreHandle};
-pub use data::DataDevice;
-pub use front_end::FrontEnd;
-pub use latency::{RANGES, range_end};
-pub use limit_log::LimitLog;
-pub use memory::Piece;
-pub use movers::Leave;
-pub use options::{MountOptions, NoServer, OptionError, metrics_address};
-pub use queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
-pub use report::{
+pub use buffers::Piece;
+pub use control::latency::{RANGES, range_end};
+pub use control::queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
+pub use control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, Facts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
     READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR,
 };
+pub use dispatch::FrontEnd;
+pub use io::transfer::DataDevice;
+pub use io::workers::Leave;
+pub use limit_log::LimitLog;
+pub use options::{MountOptions, NoServer, OptionError, metrics_address};

@@ -16,9 +16,9 @@ pub mod scrub;
 pub mod server;
 pub mod volume;
 
-use crate::time::Time;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::time::Time;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use std::fmt;
 
 /// Something that must not have happened.

@@ -28,9 +28,9 @@ pub mod recovery;
 pub mod volume;
 pub mod workload;
 
-use crate::disk::{RequestId, copy_sectors};
-use crate::image::Image;
-use crate::trace::{Digest, HostId};
+use crate::sim::disk::{RequestId, copy_sectors};
+use crate::sim::disk_image::Image;
+use crate::sim::trace::{Digest, HostId};
 use outrider_hal::Block;
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};

@@ -9,30 +9,14 @@
 //! * No wall clock, no thread, no hash map, no float, no address decides anything.
 //! * Nodes are driven through [`outrider_core::node::Node`] and nothing else; the simulator knows
 //!   no kind of node outside [`scenario`] and [`check`].
-//! * What fails is in one module each ([`disk`], [`net`], [`node`]), and knows nothing of the
-//!   others; only [`world`] knows them all.
+//! * What fails is in one module each ([`sim::disk`], [`sim::net`], [`sim::node`]), and knows nothing of the
+//!   others; only [`sim::world`] knows them all.
 
 pub mod check;
 pub mod crash;
-pub mod disk;
-pub mod faults;
-pub mod hunt;
-pub mod image;
-pub mod journals;
-pub mod kernel;
+pub mod fixtures;
 pub mod model;
-pub mod mount_ops;
-pub mod net;
-pub mod node;
-pub mod planted;
-pub mod platform;
-pub mod puppet;
-pub mod region;
-pub mod rng;
 pub mod scenario;
-pub mod second_reader;
+pub mod sim;
 pub mod tidy;
-pub mod time;
-pub mod trace;
 pub mod trials;
-pub mod world;

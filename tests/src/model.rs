@@ -25,6 +25,8 @@ use std::ops::Range;
 
 mod content;
 pub mod host;
+pub mod kernel;
+pub mod mount_ops;
 pub mod script;
 pub mod walk;
 

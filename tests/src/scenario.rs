@@ -6,26 +6,27 @@
 //! * Its promise is what its nodes are built to survive, and every fault of it is demanded: over
 //!   enough seeds each must have happened.
 
-mod caller;
+pub mod chaos;
 pub mod coherence;
 pub mod copies;
 pub mod counter;
-pub mod crowd;
 pub mod full;
+mod leader_link;
 pub mod mount;
+pub mod mutation_matrix;
 mod operator;
 pub mod outage;
 pub mod permissions;
 pub mod readers;
 pub mod register;
+pub mod scale;
+pub mod scripted;
 pub mod scrub;
 pub mod server;
-pub mod stories;
-pub mod storm;
 
 use crate::check::Violation;
-use crate::faults::{Coverage, Fault, FaultSet};
-use crate::world::World;
+use crate::sim::faults::{Coverage, Fault, FaultSet};
+use crate::sim::world::World;
 use std::time::Duration;
 
 /// What is simulated.
@@ -53,7 +54,7 @@ pub const ALL: &[Scenario] = &[
     counter::SCENARIO,
     scrub::SCENARIO,
     server::SCENARIO,
-    storm::SCENARIO,
+    chaos::SCENARIO,
     readers::SCENARIO,
     mount::SCENARIO,
     permissions::SCENARIO,

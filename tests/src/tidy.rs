@@ -110,13 +110,13 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/arena.rs",
     "core/src/crc32c.rs",
     "core/src/crc32c/",
-    "hosted/src/disk/ring.rs",
+    "hosted/src/platform/disk/ring.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
-    "hosted/src/memory.rs",
-    "hosted/src/mount/movers/ring.rs",
+    "hosted/src/platform/memory.rs",
+    "hosted/src/mount/io/workers/ring.rs",
     "unikernel/",
-    "tests/src/region.rs",
+    "tests/src/sim/region.rs",
 ];
 
 /// Notes to oneself, spelled so that this file doesn't contain them.

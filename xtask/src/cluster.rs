@@ -14,17 +14,13 @@
 //!   what it does next was decided. This sees signals and debuggers, and not a guest that is paused
 //!   through QEMU's monitor or held up by a busy machine.
 
-pub(crate) mod failover;
 mod faults;
 mod guide;
-pub(crate) mod idle;
-mod mount;
-mod process;
-mod starter;
-pub(crate) mod upgrade;
-mod volume;
+pub(crate) mod mount;
+pub(crate) mod process;
+pub(crate) mod starter;
+pub(crate) mod volume;
 mod wire;
-pub(crate) mod yardstick;
 
 use crate::guest::{MEMORY, Machine, Scratch};
 use crate::image;
@@ -50,7 +46,7 @@ use wire::Wire;
 /// Time for the first server to listen.
 const LISTEN: Duration = Duration::from_secs(120);
 /// Time for a server to stop in order.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(20);
 /// Time for the command to end after it was asked to.
 const COMMAND_PATIENCE: Duration = Duration::from_secs(10);
 /// How long a guest's process may be stopped: a leader's lease.
@@ -62,7 +58,7 @@ const RESTART: Duration = Duration::from_secs(1);
 /// Status of a process that was interrupted, as shells have it.
 const INTERRUPTED: u8 = 130;
 /// QEMU's status when the image was stopped in order.
-const STATUS_STOPPED: i32 = 33;
+pub(crate) const STATUS_STOPPED: i32 = 33;
 
 /// What servers are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +170,7 @@ const ONE_REQUEST: Duration = Duration::from_millis(300);
 
 /// Whether somebody wants all this to end.
 #[derive(Clone)]
-struct Interrupt {
+pub(crate) struct Interrupt {
     /// A signal has come that nobody has gone by yet.
     signal: Arc<AtomicBool>,
     /// One has come before the end began.
@@ -184,7 +180,7 @@ struct Interrupt {
 }
 
 impl Interrupt {
-    fn catch() -> Result<Interrupt, Failure> {
+    pub(crate) fn catch() -> Result<Interrupt, Failure> {
         let interrupt =
             Interrupt { signal: Arc::default(), asked: Arc::default(), ends: Arc::default() };
         for signal in [SIGINT, SIGTERM, SIGHUP] {
@@ -194,19 +190,19 @@ impl Interrupt {
         Ok(interrupt)
     }
 
-    fn came(&self) -> bool {
+    pub(crate) fn came(&self) -> bool {
         self.asked.load(Ordering::Relaxed) || self.signal.load(Ordering::Relaxed)
     }
 
     /// The end begins: who wants it from now on wants it faster.
-    fn obey(&self) {
+    pub(crate) fn obey(&self) {
         if self.ends.set(Instant::now()).is_ok() && self.signal.swap(false, Ordering::Relaxed) {
             self.asked.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether somebody has asked while it ended.
-    fn hurries(&self) -> bool {
+    pub(crate) fn hurries(&self) -> bool {
         let Some(since) = self.ends.get() else { return false };
         if since.elapsed() < ONE_REQUEST {
             self.signal.store(false, Ordering::Relaxed);
@@ -274,7 +270,7 @@ pub(crate) fn run_under(
 }
 
 /// Where servers are; behind wires that can be cut, or at once where the volume says.
-fn seats(
+pub(crate) fn seats(
     volume: &Volume,
     slots: u8,
     scratch: &Path,

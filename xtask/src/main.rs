@@ -3,20 +3,14 @@
 //! * Processes that are started here are ended here, by their handle, and every wait has a bound.
 //! * The last line of `test` says how many tests passed, failed and were skipped.
 
-mod boot;
+mod bench;
 mod ci;
 mod cluster;
-mod fuzz;
-mod gate;
 mod guest;
 mod image;
-mod nightly;
 mod package;
-mod prove;
-mod simulate;
-mod test;
+mod stress;
 mod tools;
-mod torture;
 mod trace;
 
 use clap::{Parser, Subcommand};
@@ -60,7 +54,7 @@ enum Chore {
     },
     /// Simulate seeds of a scenario for a while, and print what was counted in them beside what the
     /// scenario wants of a proof.
-    Prove(prove::Options),
+    Prove(stress::prove::Options),
     /// Cut the power off at every write of small workloads, and recover.
     #[command(disable_help_flag = true)]
     Crash {
@@ -85,10 +79,10 @@ enum Chore {
     },
     /// Work on mounts of a cluster while its voters are killed, stopped and cut off; then account
     /// for what was acknowledged.
-    Torture(torture::Options),
+    Torture(stress::torture::Options),
     /// Replace the servers and mounts of a cluster in use, one by one, by those of another program,
     /// and take it back; then account for what was acknowledged.
-    Upgrade(cluster::upgrade::Options),
+    Upgrade(stress::upgrade::Options),
     /// Measure, and compare with something measured in the same run.
     #[command(disable_help_flag = true)]
     Bench {
@@ -101,13 +95,13 @@ enum Chore {
         arguments: Vec<String>,
     },
     /// Feed every decoder bytes that nobody meant.
-    Fuzz(fuzz::Options),
+    Fuzz(stress::fuzz::Options),
     /// Check all that is not a test: format, lints, documents, no_std and no alloc, the image.
     Ci,
     /// Run all tests and, beside them, all that `ci` checks.
     Gate,
     /// Run what takes too long for that: many seeds, all power cuts and mistakes, long tortures.
-    Nightly(nightly::Options),
+    Nightly(ci::nightly::Options),
 }
 
 fn main() -> ExitCode {
@@ -120,20 +114,20 @@ fn main() -> ExitCode {
             let run = format!("--minutes {minutes} --seed {seed}");
             return end(soak(&tools, &run, size, *dev));
         }
-        Chore::Torture(options) => return end(torture::run(&tools, options)),
-        Chore::Upgrade(options) => cluster::upgrade::run(&tools, options),
+        Chore::Torture(options) => return end(stress::torture::run(&tools, options)),
+        Chore::Upgrade(options) => stress::upgrade::run(&tools, options),
         Chore::Image => image::run(),
         Chore::Trace(options) => trace::run(&tools, options),
         Chore::Package(options) => package::run(&tools, options),
-        Chore::Test { filter } => test::run(&tools, filter.as_deref()),
-        Chore::Sim { arguments } => simulate::sim(arguments),
-        Chore::Prove(options) => prove::run(options),
-        Chore::Crash { arguments } => simulate::crash(arguments),
+        Chore::Test { filter } => ci::test::run(&tools, filter.as_deref()),
+        Chore::Sim { arguments } => stress::simulate::sim(arguments),
+        Chore::Prove(options) => stress::prove::run(options),
+        Chore::Crash { arguments } => stress::simulate::crash(arguments),
         Chore::Bench { arguments } => bench(&tools, arguments),
-        Chore::Fuzz(options) => fuzz::run(options),
-        Chore::Ci => ci::run(&tools),
-        Chore::Gate => gate::run(&tools),
-        Chore::Nightly(options) => nightly::run(options),
+        Chore::Fuzz(options) => stress::fuzz::run(options),
+        Chore::Ci => ci::checks::run(&tools),
+        Chore::Gate => ci::gate::run(&tools),
+        Chore::Nightly(options) => ci::nightly::run(options),
     };
     end(done.map(|()| 0))
 }
@@ -151,10 +145,10 @@ fn bench(tools: &tools::Tools, names: &[String]) -> Result<(), Failure> {
     const SERVER: &str = "server";
     // Options follow these, and nothing else.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
-        Some((ENGINE, options)) => return simulate::engine(options),
-        Some((FAILOVER, options)) => return cluster::failover::run(tools, options),
-        Some((IDLE, options)) => return cluster::idle::run(tools, options),
-        Some((MOUNT, options)) => return cluster::yardstick::run(tools, options),
+        Some((ENGINE, options)) => return stress::simulate::engine(options),
+        Some((FAILOVER, options)) => return bench::failover::run(tools, options),
+        Some((IDLE, options)) => return bench::idle::run(tools, options),
+        Some((MOUNT, options)) => return bench::mount::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),
         Some((LOCKS, [])) => return lock_cost(tools),
         Some(_) | None => {}
@@ -163,7 +157,7 @@ fn bench(tools: &tools::Tools, names: &[String]) -> Result<(), Failure> {
     let wants = |bench: &str| names.is_empty() || names.iter().any(|name| name == bench);
     let others: Vec<String> = names.iter().filter(|name| !ours(name)).cloned().collect();
     if names.is_empty() || !others.is_empty() {
-        simulate::bench(&others)?;
+        stress::simulate::bench(&others)?;
     }
     if wants(CREATE) {
         let options = counting("create.sh", tools)?;
@@ -171,7 +165,7 @@ fn bench(tools: &tools::Tools, names: &[String]) -> Result<(), Failure> {
             return Err(Failure::new("create asks too much of the server"));
         }
     }
-    if wants(BOOT) { boot::run(tools) } else { Ok(()) }
+    if wants(BOOT) { bench::boot::run(tools) } else { Ok(()) }
 }
 
 /// A cluster for this script, which reads the counters of its mounts.

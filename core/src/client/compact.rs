@@ -47,9 +47,9 @@ use crate::format::wire::message::{
 };
 use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
-use crate::lsm::choose::{Choice, LOWERS_MAX, UPPERS_DOWN_MAX, UPPERS_MAX};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
+use crate::lsm::picker::{Choice, LOWERS_MAX, UPPERS_DOWN_MAX, UPPERS_MAX};
 use crate::node::More;
 use core::fmt;
 use heapless::{Deque, Vec};

@@ -48,8 +48,8 @@
 
 pub mod change;
 mod evict;
+mod evicted_names;
 pub mod fill;
-mod ghosts;
 mod index;
 pub mod key;
 pub mod limits;
@@ -72,8 +72,8 @@ use crate::block::Chaos;
 use crate::format::CommitNo;
 use crate::list::{Link, List};
 use crate::node::More;
+use evicted_names::Ghosts;
 use fill::Fills;
-use ghosts::Ghosts;
 use index::Index;
 use key::{FIRST, predecessor, successor};
 use ranges::Ranges;

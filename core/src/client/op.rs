@@ -80,8 +80,8 @@ mod entry;
 mod name;
 pub mod query;
 mod reply;
+mod reply_ttl;
 mod transfer;
-mod valid;
 
 pub use arguments::{
     FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, Whence,
@@ -91,8 +91,8 @@ pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts}
 pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
+pub use reply_ttl::{Seen, Valid};
 pub use transfer::{Direction, Place, STRETCHES_MAX, Stretch, Transfer};
-pub use valid::{Seen, Valid};
 
 /// Bytes of lent memory that are enough for any [`Op::Readlink`] and [`Op::Symlink`].
 pub const TARGET_BYTES_MAX: usize = SYMLINK_BYTES_MAX as usize;

@@ -37,7 +37,7 @@
 //! * A release comes after everything written is durable, and a dropping during which nothing was
 //!   let in.
 //! * Who may read no longer has forgotten what he was told before the lock is given back: see
-//!   [`beliefs`].
+//!   [`kernel_cache`].
 //! * An operation that holds a lock is never made to wait for it, nor to upgrade it, which two
 //!   mounts would do for ever.
 //! * Each lock owes the server at most one message at a time, made from its state when it is sent:
@@ -53,17 +53,17 @@ use crate::format::key::Key;
 use crate::format::{Seq, Term};
 use crate::list::{Link, List, NONE};
 use crate::mutant::{Mutant, is_active};
-use beliefs::{Belief, Unrest};
 use core::time::Duration;
 use epochs::Epoch;
+use kernel_cache::{Belief, Unrest};
 use outrider_hal::Instant;
 use pages::Pages;
 
-pub mod beliefs;
 pub mod epochs;
+pub mod kernel_cache;
 mod limits;
+mod messages;
 pub mod pages;
-mod talk;
 mod trace;
 
 pub use limits::{Limits, LimitsError};

@@ -54,12 +54,12 @@
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
 use crate::arena::{Arena, ArenaFull};
+use crate::client_index::Roster;
 use crate::format::ClientId;
 use crate::format::key::Key;
 use crate::list::{Link, List};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use crate::roster::Roster;
 use outrider_hal::Instant;
 
 /// The resource limits of a lock server.

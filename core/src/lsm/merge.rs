@@ -25,8 +25,8 @@
 //! The caller picks the inputs, supplies the output space and performs the writes.
 
 use super::build::{BuildSpace, FILTER_BLOCKS_MAX, Refused, RunBuilder, Sealed, filter_blocks};
-use super::choose::{Choice, LOWERS_MAX, UPPERS_MAX};
 use super::manifest::{CHANGE_MAX, Change, Run};
+use super::picker::{Choice, LOWERS_MAX, UPPERS_MAX};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};

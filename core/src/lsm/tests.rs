@@ -3,15 +3,15 @@
 
 extern crate std;
 
+mod cursor;
 mod heads;
-mod sweeps;
-mod turns;
+mod idle_compaction;
 
 use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
-use super::choose::{Choice, Chooser, Chosen, Field, PINS_PER_CHOOSE, Policy, move_down};
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run, pins_per_change};
 use super::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_MIN, Progress};
+use super::picker::{Choice, Chooser, Chosen, Field, PINS_PER_CHOOSE, Policy, move_down};
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::block::{Cache, Limits, Pins, RequestId};

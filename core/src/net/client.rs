@@ -18,9 +18,9 @@
 //!
 //! The caller finds the leader and decides when to reconnect.
 
-use super::asking::Asking;
+use super::client_greeting::Asking;
+use super::framed_stream::{Line, LineLimits};
 use super::greeting::Admitted;
-use super::line::{Line, LineLimits};
 use super::session::{
     Incoming, NotSent, RequestId, Session, SessionLimits, Sessions, Stale, Ticket,
 };

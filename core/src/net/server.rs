@@ -39,16 +39,16 @@ mod messages;
 pub use limits::{LimitsError, ServerSessionsLimits};
 pub use member::SessionId;
 
+use super::framed_stream::Line;
 use super::greeting::Answerer;
-use super::line::Line;
 use super::session::{Sessions, portion};
 use super::{Cluster, End, Timing};
 use crate::arena::{Arena, ArenaFull};
+use crate::client_index::Roster;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Greeting, RANDOM_BYTES, Welcome};
 use crate::format::wire::message::Server;
 use crate::format::{ClientId, Term};
-use crate::roster::Roster;
 use connection::{Phase, Slot};
 use member::{Member, Occupant};
 use outrider_hal::{Instant, StreamId};

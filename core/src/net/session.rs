@@ -22,7 +22,7 @@
 //! * `epoch` increases whenever the sequence numbers restart. Tickets of an earlier epoch have no
 //!   effect.
 
-use super::log::{Kept, Log};
+use super::resend_queue::{Kept, Log};
 use super::{Breach, End};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::{Outcome, Payload, Speaker};

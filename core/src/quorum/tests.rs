@@ -5,6 +5,6 @@ extern crate std;
 
 mod damage;
 mod random;
+mod scripted;
 mod sim;
-mod stories;
 mod units;

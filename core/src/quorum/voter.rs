@@ -42,11 +42,10 @@
 //!   may share its slot never writes again.
 //! * Every retry uses exponential backoff.
 
+mod device_check;
 mod judge;
-mod look;
 mod write;
 
-use self::look::DeviceCheck;
 use self::write::{DEVICE_CHECK, FLUSH, WRITE, Writing};
 use super::scan::{Scan, ScanBlocks, Sight};
 use super::timing::{Timing, TimingError, earlier, ms};
@@ -56,6 +55,7 @@ use crate::format::quorum::{BootId, HostId, Incarnation, ROUND_MAX, Slot, State}
 use crate::format::super_block::Super;
 use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
+use device_check::DeviceCheck;
 use heapless::Deque;
 use outrider_hal::{
     Block, BlockNo, BlockRequest, BlockResult, Completion, Endpoint, Instant, IoError,
@@ -426,7 +426,7 @@ pub struct Voter<'m> {
 
 impl<'m> Voter<'m> {
     /// Number of tags that the voter uses, starting at [`Config::tag_base`].
-    pub const TAGS: u64 = DEVICE_CHECK + look::READS as u64;
+    pub const TAGS: u64 = DEVICE_CHECK + device_check::READS as u64;
 
     /// Creates a voter, which starts by observing its slot.
     pub fn new(

@@ -8,7 +8,7 @@
 //! What this module deliberately doesn't know: what happens then.
 
 use super::Server;
-use super::members::Standing;
+use super::clients::members::Standing;
 use super::timers::Timer;
 use outrider_hal::Instant;
 

@@ -6,11 +6,11 @@ use crate::file_locks;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::super_block::ClusterLimits;
 use crate::lock;
-use crate::lsm::choose::{PINS_PER_CHOOSE, Policy};
 use crate::lsm::manifest::CHANGE_MAX;
 use crate::lsm::merge::PINS_PER_MERGE;
+use crate::lsm::picker::{PINS_PER_CHOOSE, Policy};
 use crate::net::{self, LineLimits, ServerSessionsLimits, SessionLimits};
-use crate::store::settle::MARGIN;
+use crate::store::finalize::MARGIN;
 
 /// Sizes of a server's pools, and of what it keeps in shape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! * [`loan`]: numbers and space that a client may write to.
 //! * [`placement`]: the free extent that a loan is taken from.
 //! * [`transaction`]: what a client has written.
-//! * [`arrival`]: whether that stands on this server's device.
+//! * [`verify_runs`]: whether that stands on this server's device.
 //! * [`farewell`]: the end of a client that writes no more.
 //! * [`eviction`]: that of one of which this isn't known.
 //! * [`replay`]: what either has left in its journal.
@@ -27,17 +27,22 @@
 //!
 //! What this module deliberately doesn't know: sessions, and when a commit is durable.
 
-mod arrival;
 pub(super) mod compaction;
 pub(super) mod eviction;
+pub(super) mod execute;
 pub(super) mod farewell;
 pub(super) mod freed;
 pub(super) mod greeting;
+pub(super) mod jobs;
 pub(super) mod load;
 pub(super) mod loan;
 mod placement;
+pub(super) mod recall_space;
 pub(super) mod replay;
+pub(super) mod table;
+pub(super) mod throttle;
 pub(super) mod transaction;
+mod verify_runs;
 
 use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -73,7 +78,7 @@ pub(super) enum Progress {
     Known,
     /// Whoever it belongs to makes it go on.
     Waits,
-    /// A loan has found nothing of what it is to lend: see [`recall`](super::recall).
+    /// A loan has found nothing of what it is to lend: see [`recall`](recall_space).
     Short,
 }
 

@@ -10,18 +10,18 @@
 //!
 //! What this module deliberately doesn't know: who votes, and why.
 
-use super::cards::Cards;
+use super::clients::client_info::Cards;
+use super::clients::members::Members;
+use super::compaction::local::Merger;
+use super::compaction::planner::Planner;
 use super::config::{ServerConfig, StartError};
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
-use super::locks::Locks;
-use super::members::Members;
-use super::merging::merger::Merger;
-use super::merging::planner::Planner;
-use super::orphans::Orphans;
-use super::readers::Readers;
+use super::locks::cluster_locks::Locks;
+use super::locks::orphans::Orphans;
 use super::request::freed::Entering;
-use super::table::{Stage, Table};
+use super::request::table::{Stage, Table};
+use super::status::readers::Readers;
 use super::timers::Timer;
 use super::transfers::RETRIES_MAX;
 use super::{Phase, Server};
@@ -33,7 +33,7 @@ use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq, Term};
 use crate::net::ServerSessionsLimits;
 use crate::quorum::Notice;
-use crate::store::gone::Gone;
+use crate::store::fenced::Gone;
 use outrider_hal::Instant;
 
 /// What a server has in memory while it leads.

@@ -4,14 +4,14 @@
 extern crate std;
 
 mod answers;
-mod damaged;
+mod corrupt;
 mod full;
 mod readers;
 
+use super::clients::members::Members;
+use super::compaction::local::{Merger, Outcome};
+use super::compaction::planner::{Next, Planner};
 use super::limits::ServerLimits;
-use super::members::Members;
-use super::merging::merger::{Merger, Outcome};
-use super::merging::planner::{Next, Planner};
 use super::request::freed::{Entered, FIRST_FREED, enter_freed};
 use super::request::{Context, Halt, Progress, Scratch};
 use crate::block::{Chaos, Pins, RequestId};
@@ -27,12 +27,12 @@ use crate::format::wire::message::RUNS_MAX;
 use crate::format::{Block, BlockNo, ClientId, CommitNo, Ino, RunId};
 use crate::lsm::KeyRange;
 use crate::lsm::build::{BuildSpace, Refused, RunBuilder};
-use crate::lsm::choose::Policy;
 use crate::lsm::manifest::Manifest;
+use crate::lsm::picker::Policy;
 use crate::lsm::read::{Fill, Reach};
 use crate::lsm::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::node::More;
-use crate::store::settle::FREE_MIN;
+use crate::store::finalize::FREE_MIN;
 use crate::store::{Store, StoreEvent};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 use std::boxed::Box;

@@ -2,7 +2,7 @@
 //!
 //! Those of which there is one are kept here. Others belong to a client, a reader or a request,
 //! which keeps the [time](Timers::after) at which they fire. So do those of
-//! [merging](super::merging), which are constants here. The voter and the connections have some of
+//! [merging](super::compaction), which are constants here. The voter and the connections have some of
 //! their own.
 //!
 //! # Invariants

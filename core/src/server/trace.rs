@@ -3,7 +3,7 @@
 //! Election events come from comparing the voter's public state after each step with the state
 //! that was last reported, so the voter itself has no emit points.
 
-use super::table::{Stage, Work};
+use super::request::table::{Stage, Work};
 use super::{Phase, Server};
 use crate::format::quorum::{SLOTS, Slot, State};
 use crate::format::wire::ErrorCode;

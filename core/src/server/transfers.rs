@@ -10,7 +10,7 @@
 //!
 //! What this module deliberately doesn't know: what is read and written.
 
-use super::merging::merger::Merger;
+use super::compaction::local::Merger;
 use super::timers::Timer;
 use super::{Phase, Server};
 use crate::node::{Action, More};

@@ -19,7 +19,7 @@
 //! * Below the floor for deletes there is room for the smallest compaction.
 //! * Each floor also holds for the free space in [long](LONG_BLOCKS) extents: see [`long_floor`].
 
-use super::settle::{FREE_MIN, RESERVE_TARGET};
+use super::finalize::{FREE_MIN, RESERVE_TARGET};
 use crate::format::BlockNo;
 use crate::format::layout::BLOCKS_MIN;
 use crate::format::run::SEGMENT_BLOCKS;

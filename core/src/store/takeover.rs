@@ -25,10 +25,10 @@
 //!
 //! What this module deliberately doesn't know: how a commit is written.
 
+use super::deferred_frees::Kept;
 use super::edits::Edits;
-use super::gone::Gone;
-use super::kept::Kept;
-use super::settle::{Earlier, RESERVE_TARGET, Settling};
+use super::fenced::Gone;
+use super::finalize::{Earlier, RESERVE_TARGET, Settling};
 use super::trees::Trees;
 use crate::block::{Cache, Pins};
 use crate::error::Stop;

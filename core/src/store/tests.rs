@@ -7,8 +7,8 @@ extern crate std;
 mod readers;
 
 use super::edits::Edits;
-use super::gone::Gone;
-use super::settle::{FREE_MIN, RESERVE_MIN};
+use super::fenced::Gone;
+use super::finalize::{FREE_MIN, RESERVE_MIN};
 use super::trees::Trees;
 use super::{Store, StoreEvent, TakeoverError};
 use crate::arena::Arena;

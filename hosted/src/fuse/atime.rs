@@ -5,7 +5,7 @@
 
 use super::mounting::Options;
 use super::wire::{InHeader, ReadIn, opcode};
-use crate::mounts::mounts;
+use crate::sys::mountinfo::mounts;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use std::fs::File;

@@ -16,13 +16,13 @@ use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
 use super::decode::{self, Caching, Form};
 use super::encode;
-use super::intake::Intake;
 use super::mounting::{self, Detach, MountPoint, Options};
+use super::reader_token::Intake;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
-use greeting::{LOCKS, WANTED, greet};
+use negotiate::{LOCKS, WANTED, greet};
 use outrider_core::client::op::{OpError, Reply, RequestId, Valid};
-use outrider_core::lock::client::beliefs::BRIEF;
+use outrider_core::lock::client::kernel_cache::BRIEF;
 use reader::Reader;
 use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::{Errno, ioctl_fionbio, writev};
@@ -35,7 +35,7 @@ use std::thread::JoinHandle;
 use superblock::Superblock;
 use zerocopy::IntoBytes;
 
-mod greeting;
+mod negotiate;
 mod reader;
 mod superblock;
 

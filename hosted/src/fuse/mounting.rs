@@ -9,7 +9,7 @@
 //! `fusermount3 -u -z` for a user, takes it away, and so does [`clear_away`].
 
 use super::Caching;
-use crate::mounts::mounts;
+use crate::sys::mountinfo::mounts;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;

@@ -23,7 +23,7 @@ use crate::fuse::{Buffer, Caching, Notified};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, Request, RequestId, Valid};
 use outrider_core::format::Ino;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
 use records::Place;
@@ -33,6 +33,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 mod barrier;
+pub(super) mod failed_writes;
 mod linux;
 mod metadata;
 mod pages;

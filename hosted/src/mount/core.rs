@@ -2,16 +2,16 @@
 //!
 //! What this module deliberately doesn't know: when the core is called, and why.
 
-use super::memory::Piece;
-use super::report::Facts;
-use crate::node::Handle;
+use super::buffers::Piece;
+use super::control::status::Facts;
+use crate::platform::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
 use outrider_core::client::op::{Answer, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
 use outrider_core::lock::client::View;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_hal::Instant;
 use std::cell::Cell;
 

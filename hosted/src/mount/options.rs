@@ -7,7 +7,7 @@
 //!
 //! What this module deliberately doesn't know: who acts on it.
 
-use crate::log::{Directives, Level};
+use crate::sys::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
@@ -341,7 +341,7 @@ fn no_server(value: &str) -> Option<NoServer> {
 #[cfg(test)]
 mod tests {
     use super::{MountOptions, NoServer, OptionError};
-    use crate::log::Level;
+    use crate::sys::log::Level;
     use outrider_core::format::quorum::Slot;
     use std::time::Duration;
 

@@ -12,7 +12,7 @@
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{Magic, Promise, Volume, open, seal};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
-use outrider_tests::scenario::crowd::{Crowd, Took};
+use outrider_tests::scenario::scale::{Crowd, Took};
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

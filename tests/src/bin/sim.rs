@@ -21,10 +21,10 @@
 //! * A seed is run by one thread, and what comes of it doesn't depend on how many there are.
 
 use clap::Parser;
-use outrider_tests::faults::Coverage;
-use outrider_tests::scenario::{ALL, Report, Scenario, mount, stories};
-use outrider_tests::second_reader::{Agreed, agree};
-use outrider_tests::world::World;
+use outrider_tests::fixtures::second_reader::{Agreed, agree};
+use outrider_tests::scenario::{ALL, Report, Scenario, mount, scripted};
+use outrider_tests::sim::faults::Coverage;
+use outrider_tests::sim::world::World;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -170,8 +170,8 @@ fn name_seeds_of_panics() {
 
 /// Tells a story, and says what a checker found, if anything.
 fn tell(name: &str) -> ExitCode {
-    let Some(story) = stories::ALL.iter().find(|story| story.name == name) else {
-        let names: Vec<&str> = stories::ALL.iter().map(|story| story.name).collect();
+    let Some(story) = scripted::ALL.iter().find(|story| story.name == name) else {
+        let names: Vec<&str> = scripted::ALL.iter().map(|story| story.name).collect();
         eprintln!("there is no story {name:?}; there are {names:?}");
         return ExitCode::FAILURE;
     };
@@ -339,8 +339,8 @@ fn first_difference(scenario: &Scenario, seed: u64) -> String {
 mod hunts {
     use super::WORK_BEFORE;
     use outrider_core::mutant::Mutant;
-    use outrider_tests::hunt::{Hunt, Told, hunt};
     use outrider_tests::scenario::Scenario;
+    use outrider_tests::scenario::mutation_matrix::{Hunt, Told, hunt};
     use std::io::Read;
     use std::process::{Command, ExitCode, Stdio};
     use std::sync::Mutex;
@@ -408,7 +408,8 @@ mod hunts {
         let Hunt { seeds, told } = hunt(mutant);
         let (mut lines, mut noticed) = (Vec::new(), true);
         match seeds {
-            None => lines.push(format!("{name:<24}seeds: none, see tests/src/hunt.rs")),
+            None => lines
+                .push(format!("{name:<24}seeds: none, see tests/src/scenario/mutation_matrix.rs")),
             Some((scenario, seeds)) => {
                 let (found, others) = search(&name, scenario, seeds);
                 noticed &= found.is_some();

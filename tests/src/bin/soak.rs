@@ -24,7 +24,7 @@
 //! What this program deliberately doesn't know: how the servers and mounts were started.
 
 use clap::Parser;
-use outrider_tests::rng::Rng;
+use outrider_tests::sim::rng::Rng;
 use rustix::fs::statvfs;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

@@ -4,9 +4,9 @@
 //! What this module deliberately doesn't know: what the runs hold. Other checkers read that.
 
 use crate::check::Checker;
-use crate::platform::Platform;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::platform::Platform;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::client::compact::Counters as Done;
 use outrider_core::server::{MergeCounters, Server};
 use std::collections::BTreeMap;

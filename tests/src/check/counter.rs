@@ -2,8 +2,8 @@
 
 use crate::check::Checker;
 use crate::scenario::counter::{Counter, GOAL};
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use std::collections::BTreeMap;
 
 /// The checker of the replicated counter.

@@ -9,9 +9,9 @@
 //! * Readers get on: once faults have stopped, what is stable grows at each of them.
 
 use crate::check::Checker;
-use crate::time::Time;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::time::Time;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::client::op::query::{Feed, Page, Position};
 use outrider_core::format::Seq;
 use std::cell::RefCell;

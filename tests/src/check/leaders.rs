@@ -13,9 +13,9 @@
 //! What this module deliberately doesn't know: what stands in the trees.
 
 use crate::check::Checker;
-use crate::time::Time;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::time::Time;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::format::block::{Magic, Promise, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};
 use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};

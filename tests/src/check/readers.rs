@@ -8,8 +8,8 @@
 //! What this module deliberately doesn't know: how they read.
 
 use crate::check::Checker;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 

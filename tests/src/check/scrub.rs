@@ -1,10 +1,10 @@
 //! What was detected was injected: without damage, nothing is found damaged.
 
 use crate::check::Checker;
-use crate::faults::Fault;
 use crate::scenario::scrub::{DAMAGE, GOAL, Scrubber};
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::faults::Fault;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use std::collections::BTreeMap;
 
 /// The checker of the scrubbers.

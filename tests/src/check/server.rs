@@ -14,12 +14,12 @@
 mod happened;
 
 use crate::check::Checker;
-use crate::rng::Rng;
 use crate::scenario::server::merge::{Made, Reader};
 use crate::scenario::server::{BLOCKS, FAREWELLS, GRANTS, Mount, SERVERS, volume};
-use crate::time::Time;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::rng::Rng;
+use crate::sim::time::Time;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use happened::Happened;
 use outrider_core::format::block::{Magic, Promise, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};

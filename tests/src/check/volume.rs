@@ -10,7 +10,7 @@
 
 use crate::check::Checker;
 use crate::crash::recovery::first_wrong;
-use crate::world::World;
+use crate::sim::world::World;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 

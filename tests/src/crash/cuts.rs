@@ -5,7 +5,7 @@
 use super::recovery::{Recoveries, record};
 use super::workload::{Act, Beginning, Recorded};
 use super::{Bounds, Counts, Cut, Recording, explore};
-use crate::image::Image;
+use crate::sim::disk_image::Image;
 use std::fmt;
 
 /// Losses of power before the workload's machines boot, and before those that recover.

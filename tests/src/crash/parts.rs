@@ -2,7 +2,7 @@
 //!
 //! What this module deliberately doesn't know: what damage does.
 
-use crate::image::Image;
+use crate::sim::disk_image::Image;
 use outrider_core::format::block::{Magic, Volume, header, seal};
 use outrider_core::format::btree::{Node, TreeRoot};
 use outrider_core::format::layout::{

@@ -16,8 +16,8 @@
 
 use super::Recording;
 use super::volume::{Cluster, Tree, look, tails_are_zero};
-use crate::image::{Image, Reads};
-use crate::region::Region;
+use crate::sim::disk_image::{Image, Reads};
+use crate::sim::region::Region;
 use outrider_core::arena::Arena;
 use outrider_core::check::{Check, Finding, Id};
 use outrider_core::format::super_block::Super;

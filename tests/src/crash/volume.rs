@@ -8,16 +8,16 @@
 //!
 //! What this module deliberately doesn't know: what the image has been through.
 
-use crate::image::Image;
 use crate::model::walk::Executes;
 use crate::model::{Asked, Done, User};
-use crate::node::{Boot, Guest, Program};
-use crate::platform::{Call, Platform};
-use crate::rng::Rng;
 use crate::scenario::mount::{formatted, frozen};
-use crate::time::MINUTE;
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::disk_image::Image;
+use crate::sim::node::{Boot, Guest, Program};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::rng::Rng;
+use crate::sim::time::MINUTE;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::{Frozen, MountConfig, MountLimits, MountState, MountTiming};
 use outrider_core::client::op::{

@@ -19,11 +19,11 @@
 use super::Recording;
 use super::recovery::Recovered;
 use super::volume::{Cluster, Tree, look, made};
-use crate::disk::SECTOR_BYTES;
-use crate::image::Image;
 use crate::model::script::{OpenArg, Path, Step, Subject, Value};
 use crate::model::walk::Walk;
 use crate::model::{Model, User};
+use crate::sim::disk::SECTOR_BYTES;
+use crate::sim::disk_image::Image;
 use outrider_core::check::{Finding, Id};
 use outrider_core::client::op::{OpError, RenameMode, XattrMode};
 use outrider_core::format::super_block::Super;

@@ -13,16 +13,16 @@
 
 use super::{Scenario, mount};
 use crate::check::{Checker, Violation};
-use crate::faults::FaultSet;
-use crate::kernel::threads::{Moves, Threads};
-use crate::platform::{Platform, TIMING};
-use crate::rng::Rng;
-use crate::time::{MICRO, MINUTE, SECOND};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::model::kernel::threads::{Moves, Threads};
+use crate::sim::faults::FaultSet;
+use crate::sim::platform::{Platform, TIMING};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MICRO, MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use host::Host;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::beliefs::CALM;
+use outrider_core::lock::client::kernel_cache::CALM;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

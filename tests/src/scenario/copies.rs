@@ -13,13 +13,13 @@
 
 use crate::check::Checker;
 use crate::check::volume::Volumes;
-use crate::faults::{Fault, FaultSet, Promise};
-use crate::platform::Platform;
 use crate::scenario::Scenario;
 use crate::scenario::mount::{Mounting, Serving, formatted_with};
-use crate::time::{MINUTE, SECOND};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::platform::Platform;
+use crate::sim::time::{MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::{MountLimits, MountState, Refusal};
 use std::time::Duration;
 

@@ -19,14 +19,14 @@
 //! ```
 
 use crate::check::counter::Counters;
-use crate::faults::{Fault, FaultSet, Promise};
-use crate::image::Image;
-use crate::net::Net;
-use crate::node::{Boot, Guest, Program};
 use crate::scenario::Scenario;
-use crate::time::{MILLI, MINUTE, SECOND};
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::disk_image::Image;
+use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::net::Net;
+use crate::sim::node::{Boot, Guest, Program};
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::arena::Arena;
 use outrider_core::crc32c::crc32c;
 use outrider_core::node::{Action, Event, More, Node};

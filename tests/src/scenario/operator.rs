@@ -2,9 +2,9 @@
 //!
 //! What this module deliberately doesn't know: whether it is true.
 
-use super::caller::Caller;
-use crate::node::{Boot, Guest, Program};
-use crate::rng::Rng;
+use super::leader_link::Caller;
+use crate::sim::node::{Boot, Guest, Program};
+use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::ClientId;

@@ -19,10 +19,10 @@
 use super::mount::voters;
 use crate::check::Violation;
 use crate::model::User as Name;
-use crate::platform::{Call, Platform};
-use crate::time::{MILLI, MINUTE, SECOND, Time};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{

@@ -9,16 +9,16 @@
 //!
 //! Only signals disturb the calls. The scenario `mount` has the faults.
 
-use crate::faults::FaultSet;
-use crate::platform::{self, Visibility};
-use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::scenario::mount::applications::{Applications, Linearizable, Mishaps, Seen};
 use crate::scenario::mount::{Mounting, Serving, formatted};
-use crate::time::MINUTE;
-use crate::world::World;
+use crate::sim::faults::FaultSet;
+use crate::sim::platform::{self, Visibility};
+use crate::sim::rng::Rng;
+use crate::sim::time::MINUTE;
+use crate::sim::world::World;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::beliefs::CALM;
+use outrider_core::lock::client::kernel_cache::CALM;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -8,12 +8,12 @@
 //! What this module deliberately doesn't know: what readers may find. That is the checker's.
 
 use crate::check::readers::{LOST, Log, Readers, WHOLE};
-use crate::faults::FaultSet;
 use crate::scenario::Scenario;
 use crate::scenario::server::reading::Reading;
 use crate::scenario::server::{self, volume};
-use crate::time::MINUTE;
-use crate::world::World;
+use crate::sim::faults::FaultSet;
+use crate::sim::time::MINUTE;
+use crate::sim::world::World;
 use std::cell::RefCell;
 use std::rc::Rc;
 

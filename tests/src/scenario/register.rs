@@ -19,15 +19,15 @@
 
 use crate::check::Checker;
 use crate::check::leaders::Leaders;
-use crate::faults::{Fault, FaultSet, Promise};
 use crate::model::{Done, User as Name};
-use crate::platform::{Call, Platform};
-use crate::rng::{Chance, Rng};
 use crate::scenario::Scenario;
 use crate::scenario::mount::{Mounting, Serving, formatted};
-use crate::time::{MILLI, MINUTE};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::rng::{Chance, Rng};
+use crate::sim::time::{MILLI, MINUTE};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{

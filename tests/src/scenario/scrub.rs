@@ -9,14 +9,14 @@
 //!   that gives an older one, or no valid block at all, is counted as detected damage.
 
 use crate::check::scrub::Scrubs;
-use crate::faults::{Fault, FaultSet, Promise};
-use crate::image::Image;
-use crate::node::{Boot, Guest, Program};
-use crate::rng::{Chance, Rng};
 use crate::scenario::Scenario;
-use crate::time::{MILLI, MINUTE};
-use crate::trace::HostId;
-use crate::world::World;
+use crate::sim::disk_image::Image;
+use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::node::{Boot, Guest, Program};
+use crate::sim::rng::{Chance, Rng};
+use crate::sim::time::{MILLI, MINUTE};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::arena::Arena;
 use outrider_core::crc32c::crc32c;
 use outrider_core::node::{Action, Event, More, Node};

@@ -3,14 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use outrider_hal::{Endpoint, StreamId};
-use outrider_tests::faults::{Atlas, Fault, FaultSet, Promise};
-use outrider_tests::image::Image;
-use outrider_tests::net::Net;
-use outrider_tests::puppet::{Puppet, Puppets, Seen};
-use outrider_tests::rng::Rng;
-use outrider_tests::time::{MINUTE, SECOND};
-use outrider_tests::trace::HostId;
-use outrider_tests::world::World;
+use outrider_tests::sim::disk_image::Image;
+use outrider_tests::sim::fake_node::{Puppet, Puppets, Seen};
+use outrider_tests::sim::faults::{Atlas, Fault, FaultSet, Promise};
+use outrider_tests::sim::net::Net;
+use outrider_tests::sim::rng::Rng;
+use outrider_tests::sim::time::{MINUTE, SECOND};
+use outrider_tests::sim::trace::HostId;
+use outrider_tests::sim::world::World;
 
 pub(crate) const BLOCKS: u64 = 64;
 pub(crate) const PORT: u16 = 9;

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A test that can't go on has failed.
 
 use outrider_core::mutant::Mutant;
-use outrider_tests::scenario::{Scenario, stories};
+use outrider_tests::scenario::{Scenario, scripted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
@@ -118,7 +118,7 @@ fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
     }
     let told = quoted(line, '"').filter(|(before, _)| before.ends_with("story "));
     let told = told.map(|(_, story)| story);
-    found.extend(told.filter(|name| stories::ALL.iter().all(|story| story.name != *name)));
+    found.extend(told.filter(|name| scripted::ALL.iter().all(|story| story.name != *name)));
     found
 }
 
@@ -142,7 +142,7 @@ fn what_is_not_there_is_noticed() {
     for line in [
         "by `a_test_that_nobody_has_written`",
         "by `quorum::tests::a_mount_comes_and_goes`",
-        "by `tests/tests/simulated/server.rs`: `a_mount_comes_and_goes`",
+        "by `tests/tests/simulated/cluster/server.rs`: `a_mount_comes_and_goes`",
         "by `Mutant::Nobody`",
         "in `tests/tests/nothing.rs`",
         "in the scenario `nothing`",
@@ -150,7 +150,10 @@ fn what_is_not_there_is_noticed() {
     ] {
         assert_eq!(missing(line, &sources).len(), 1, "{line}");
     }
-    assert!(missing("`tests/tests/simulated/mount.rs`: `a_mount_comes_and_goes`", &sources).is_empty());
+    assert!(
+        missing("`tests/tests/simulated/cluster/mount.rs`: `a_mount_comes_and_goes`", &sources)
+            .is_empty()
+    );
 }
 
 /// Each line of the tables of behaviours and traps names what shows it.

@@ -32,7 +32,7 @@ fn crates_depend_one_way() {
     for (path, code) in [
         ("hal/src/a.rs", "use outrider_core::node;"),
         ("core/src/error.rs", "use outrider_hosted::run;"),
-        ("hosted/src/a.rs", "use outrider_tests::world::World;"),
+        ("hosted/src/a.rs", "use outrider_tests::sim::world::World;"),
         ("unikernel/src/a.rs", "fn f() { outrider_hosted::run() }"),
         ("xtask/src/main.rs", "use outrider_core as core;"),
     ] {
@@ -122,7 +122,7 @@ fn core_allocates_nothing_hides_nothing_and_waits_for_nothing() {
 #[test]
 fn unsafe_has_few_places() {
     let code = "fn f() { unsafe { g() } }";
-    for path in ["core/src/node.rs", "hal/src/a.rs", "hosted/src/a.rs", "tests/src/disk.rs"] {
+    for path in ["core/src/node.rs", "hal/src/a.rs", "hosted/src/a.rs", "tests/src/sim/disk.rs"] {
         assert_found(path, code, "unsafe has no place here");
     }
     for path in ["core/src/arena.rs", "core/src/crc32c/sse42.rs", "unikernel/src/boot.rs"] {

@@ -23,29 +23,29 @@ use std::time::Duration;
 const PROBE: Duration = Duration::from_secs(3);
 
 /// Starts servers.
-pub(super) enum Starter {
+pub(crate) enum Starter {
     Guests { image: PathBuf, setup: Box<Setup>, trace: Option<Trace> },
     Hosted,
 }
 
 /// How the guests' trace is shown.
-pub(super) struct Trace {
+pub(crate) struct Trace {
     filter: String,
     decoder: PathBuf,
 }
 
 /// A server's place.
 #[derive(Debug, Clone)]
-pub(super) struct Seat {
-    pub(super) slot: u8,
+pub(crate) struct Seat {
+    pub(crate) slot: u8,
     /// Where it listens: what connects to the address that the volume names must get here.
-    pub(super) at: SocketAddr,
+    pub(crate) at: SocketAddr,
     /// Where a guest's monitor listens.
-    pub(super) control: PathBuf,
+    pub(crate) control: PathBuf,
 }
 
 impl Starter {
-    pub(super) fn guests(
+    pub(crate) fn guests(
         image: PathBuf,
         volume: &Volume,
         options: &Options,
@@ -73,11 +73,11 @@ impl Starter {
     }
 
     /// Whether servers are guests.
-    pub(super) fn is_guests(&self) -> bool {
+    pub(crate) fn is_guests(&self) -> bool {
         matches!(self, Starter::Guests { .. })
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         &self,
         outrider: &Path,
         volume: &Volume,

@@ -21,7 +21,7 @@ const CONNECT: Duration = Duration::from_secs(1);
 /// What a network does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Weather {
+pub(crate) enum Weather {
     /// It works.
     Fair,
     /// Nothing gets through.
@@ -45,11 +45,11 @@ impl Shared {
 
 /// A network.
 #[derive(Debug)]
-pub(super) struct Wire(Shared);
+pub(crate) struct Wire(Shared);
 
 impl Wire {
     /// Leads from one address to another.
-    pub(super) fn new(from: SocketAddr, to: SocketAddr) -> Result<Wire, Failure> {
+    pub(crate) fn new(from: SocketAddr, to: SocketAddr) -> Result<Wire, Failure> {
         let wire = TcpListener::bind(from).and_then(|listener| Wire::of(listener, to));
         wire.map_err(|error| Failure(format!("a wire at {from}: {error}")))
     }
@@ -64,7 +64,7 @@ impl Wire {
     }
 
     /// From now on it does this.
-    pub(super) fn turn(&self, weather: Weather) {
+    pub(crate) fn turn(&self, weather: Weather) {
         self.0.0.store(weather as u8, Ordering::Relaxed);
     }
 }

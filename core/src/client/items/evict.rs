@@ -12,7 +12,7 @@
 //! A hole among the entries of a large directory would be the first of many: such a directory is
 //! followed from then on, and none of its entries are in known ranges any more. See [`ghosts`].
 //!
-//! [`ghosts`]: super::ghosts
+//! [`ghosts`]: super::evicted_names
 //!
 //! # Invariants
 //!

@@ -8,7 +8,7 @@
 //! What this module deliberately doesn't know: what is read and written.
 
 use super::Mount;
-use super::looks::Looks;
+use super::link::device_check::Looks;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;

@@ -1,7 +1,7 @@
 //! What a mount tells of itself: where it is in its life, what it has done, what it has.
 
-use super::ending::Refusal;
-use super::slots::Stage;
+use super::ops::slots::Stage;
+use super::shutdown::Refusal;
 use super::{Life, Mount, MountConfig};
 use crate::block::Chaos;
 use crate::client::{compact, items, journal};

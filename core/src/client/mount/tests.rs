@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::slots::{Park, Stage};
+use super::ops::slots::{Park, Stage};
 use super::{Frozen, Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal};
 use crate::arena::Arena;
 use crate::arena::tests::region;

@@ -1,12 +1,12 @@
 //! The mount's debug events. Each `trace_*` method returns at once while tracing is off.
 
 use super::Mount;
-use super::slots::{Park, Say, Stage};
+use super::ops::slots::{Park, Say, Stage};
 use super::status::MountState;
 use crate::client::op::{Op, OpError, Reply};
 use crate::client::transaction::Durable;
 use crate::format::{Ino, Seq};
-use crate::lock::client::beliefs::Recall;
+use crate::lock::client::kernel_cache::Recall;
 use crate::lock::client::{OpId, Revocation};
 use crate::lock::{ToClient, ToServer};
 use crate::node::Event;
@@ -275,6 +275,7 @@ fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
         Op::Find { ino, .. } => ("find", ino),
         Op::Getattr { ino, .. } => ("getattr", ino),
         Op::Setattr { ino, .. } => ("setattr", ino),
+        Op::UpdateAtime { ino, .. } => ("update-atime", ino),
         Op::Access { ino, .. } => ("access", ino),
         Op::Readlink { ino, .. } => ("readlink", ino),
         Op::Symlink { dir, .. } => ("symlink", dir),

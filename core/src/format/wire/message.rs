@@ -19,11 +19,11 @@
 //!
 //! What this module deliberately doesn't know: what a key, a lock or a run is good for.
 
-mod card;
+mod client_info;
 mod compact;
 mod content;
+mod fenced;
 mod file_lock;
-mod gone;
 mod kind;
 mod lock;
 mod orphan;
@@ -31,7 +31,7 @@ mod pin;
 mod space;
 mod status;
 
-pub use card::{CARDS_MAX, Card, CardList};
+pub use client_info::{CARDS_MAX, Card, CardList};
 pub use compact::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_DROP_TOMBSTONES, COMPACT_INPUTS_MAX,
     COMPACT_LOWERS_MAX, COMPACT_TAIL, COMPACT_UPPERS_MAX, Compact, CompactReady,
@@ -39,8 +39,8 @@ pub use compact::{
     CompactedRecord, OUTPUTS_MAX,
 };
 pub use content::{Bytes, Emitter, Structure};
+pub use fenced::{Gone, GoneRecord};
 pub use file_lock::{FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord};
-pub use gone::{Gone, GoneRecord};
 pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockRecord, LockTell};
 pub use orphan::{INOS_MAX, InoSet, Inos};

@@ -21,7 +21,7 @@ pub struct Limits {
     /// How long somebody may go by what he was told as briefly as can be said, if he isn't made to
     /// forget it; at least as long as by what holds for `valid`.
     pub believed: Duration,
-    /// How long he is told that names hold: see [`beliefs`](super::beliefs). Zero for not at all.
+    /// How long he is told that names hold: see [`beliefs`](super::kernel_cache). Zero for not at all.
     pub valid: Duration,
     /// How long a lock must be held at most before names may be believed under it.
     pub calm_max: Duration,

@@ -12,7 +12,7 @@ use crate::node::More;
 use proptest::prelude::*;
 use std::vec::Vec;
 
-mod beliefs;
+mod kernel_cache;
 
 const LIMITS: Limits = Limits {
     ops: 4,

@@ -2,8 +2,8 @@
 
 use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::net::End;
+use crate::net::framed_stream::Line;
 use crate::net::greeting::Answerer;
-use crate::net::line::Line;
 use outrider_hal::{Instant, StreamId};
 
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,6 @@
 //! Limits on a server's sessions and connections.
 
-use crate::net::line::LineLimits;
+use crate::net::framed_stream::LineLimits;
 use crate::net::session::SessionLimits;
 
 /// Sizes of a server's session table.

@@ -4,7 +4,7 @@ use crate::format::ClientId;
 use crate::format::wire::Message;
 use crate::format::wire::greeting::Greeting;
 use crate::format::wire::message::Server;
-use crate::net::line::Line;
+use crate::net::framed_stream::Line;
 use crate::net::session::Session;
 use crate::net::{Breach, End};
 use outrider_hal::Instant;

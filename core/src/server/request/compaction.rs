@@ -8,11 +8,11 @@
 //! * One step takes the inputs out of the manifest, puts the outputs in, ends the list of the
 //!   space, and frees what is left. An error, or a result that can't be, ends the list, and frees
 //!   all of it.
-//! * Its outputs have arrived: see [`arrival`](super::arrival).
+//! * Its outputs have arrived: see [`arrival`](super::verify_runs).
 //!
 //! What this module deliberately doesn't know: what is merged next.
 
-use super::arrival::have_arrived;
+use super::verify_runs::have_arrived;
 use super::{Context, Halt, Progress};
 use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
@@ -20,14 +20,14 @@ use crate::format::records::LIST_MAX;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{AT_ONCE_MAX, Compacted};
 use crate::format::{ClientId, RunId};
-use crate::lsm::choose::Choice;
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
+use crate::lsm::picker::Choice;
 use crate::mutant::{Mutant, is_active};
-use crate::server::members::{Member, Standing};
-use crate::server::merging::helper::Space;
-use crate::server::merging::job::Job;
-use crate::server::merging::planner::Planner;
-use crate::server::merging::space::{Holder, end_merge, give_back, unused};
+use crate::server::clients::members::{Member, Standing};
+use crate::server::compaction::job::Job;
+use crate::server::compaction::planner::Planner;
+use crate::server::compaction::remote::Space;
+use crate::server::compaction::space::{Holder, end_merge, give_back, unused};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;

@@ -11,7 +11,7 @@ use crate::format::records::{
 };
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
-use crate::server::members::{Member, Members, Standing};
+use crate::server::clients::members::{Member, Members, Standing};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// How far the reading is.

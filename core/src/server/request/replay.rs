@@ -32,7 +32,7 @@ use crate::format::journal::{ENTRY_BLOCKS, JournalEntry};
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, ClientState, Pool};
 use crate::format::{BLOCK_BYTES, ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
-use crate::server::members::Member;
+use crate::server::clients::members::Member;
 use zerocopy::IntoBytes;
 
 /// How often a block is read that isn't what it should be.

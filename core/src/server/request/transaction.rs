@@ -5,11 +5,11 @@
 //! * It is one plan, which also closes the client's open transaction and opens the next, and makes
 //!   the entries of its journal void that it covers.
 //! * What the client says is checked against what it was lent, never the other way round.
-//! * Its runs have arrived: see [`arrival`](super::arrival).
+//! * Its runs have arrived: see [`arrival`](super::verify_runs).
 //!
 //! What this module deliberately doesn't know: what is in the runs.
 
-use super::arrival::have_arrived;
+use super::verify_runs::have_arrived;
 use super::{
     Context, Halt, POOLS, Scratch, corrupt, emit, is_new, keep_answer, mounted_record, open_seq,
 };

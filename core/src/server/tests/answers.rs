@@ -2,7 +2,6 @@
 
 use super::super::request::eviction::{EvictState, evict};
 use super::super::request::freed::{COMMITS_MAX, Entering};
-use super::super::table::{Stage, Work};
 use super::super::timers::Timer;
 use super::super::{Phase, Server, ServerConfig, ServerTiming};
 use super::full::loan_request;
@@ -11,6 +10,7 @@ use crate::format::Term;
 use crate::format::quorum::{BootId, HostId, Incarnation, Slot};
 use crate::format::records::Pool;
 use crate::format::wire::message::{ClientRequest, Emitter, LoanRequest, Payload};
+use crate::server::request::table::{Stage, Work};
 use crate::{net, quorum};
 
 /// A server in office with this store.

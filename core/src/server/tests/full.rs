@@ -14,8 +14,8 @@ use crate::format::wire::message::{
     LoanPurpose, LoanRequest, PoolPart, PoolPartRecord, PoolParts, Transaction,
 };
 use crate::server::Counters;
+use crate::store::finalize::RESERVE_TARGET;
 use crate::store::reserves::{data_floor, lend_floor};
-use crate::store::settle::RESERVE_TARGET;
 use zerocopy::FromBytes;
 
 /// Asks for blocks for data and for runs, and for inode numbers.

@@ -1,10 +1,10 @@
 //! Merging while an older root is read: the runs it leads to stay as they are.
 
-use super::super::readers::Readers;
 use super::*;
 use crate::format::wire::ErrorCode;
+use crate::server::status::readers::Readers;
 
-use crate::store::kept::Keeping;
+use crate::store::deferred_frees::Keeping;
 use std::collections::BTreeSet;
 use zerocopy::FromBytes;
 

@@ -1,9 +1,9 @@
 //! A leader that works while older roots are read: nothing that a reader was promised is written,
 //! and no commit has less for it.
 
-use super::super::kept::Keeping;
 use super::*;
 use crate::format::RunId;
+use crate::store::deferred_frees::Keeping;
 
 /// Somebody who reads a root.
 struct Reader {

@@ -1,4 +1,4 @@
-//! A thread that reads requests when it has the [turn](crate::fuse::intake), and hands them to the
+//! A thread that reads requests when it has the [turn](crate::fuse::reader_token), and hands them to the
 //! file system.
 //!
 //! What this module deliberately doesn't know: what becomes of them.

@@ -22,7 +22,7 @@ use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;

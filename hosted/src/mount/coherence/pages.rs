@@ -26,7 +26,7 @@ use cached_inodes::CachedInodes;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeMap;
 use std::ops::Range;

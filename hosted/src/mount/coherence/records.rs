@@ -8,7 +8,7 @@
 
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::beliefs::{LATE, Recall};
+use outrider_core::lock::client::kernel_cache::{LATE, Recall};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::{BTreeMap, BTreeSet};

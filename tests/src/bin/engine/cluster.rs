@@ -24,9 +24,9 @@ use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_hal::{Completion, Instant, StreamId};
 use outrider_tests::model::{Done, User};
-use outrider_tests::platform::{Call, Platform};
-use outrider_tests::region::{Lease, Region};
-use outrider_tests::rng::Rng;
+use outrider_tests::sim::platform::{Call, Platform};
+use outrider_tests::sim::region::{Lease, Region};
+use outrider_tests::sim::rng::Rng;
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -11,7 +11,7 @@
 //!
 //! With `--reads`, only what a mount reads for an inode, in a tree that is written at once in the
 //! shape that merging leaves: seconds instead of a quarter of an hour for 10^7 inodes, of a
-//! processor of its own. See [`tall`].
+//! processor of its own. See [`prebuilt_tree`].
 //!
 //! With `--creates`, only how fast files are created.
 //!
@@ -19,10 +19,10 @@
 
 mod cluster;
 mod device;
-mod lonely;
 mod measure;
+mod prebuilt_tree;
+mod reader_only;
 mod table;
-mod tall;
 mod volume;
 
 use clap::Parser;
@@ -75,7 +75,7 @@ fn main() -> ExitCode {
     for inodes in sizes {
         eprintln!("engine: {inodes} inodes");
         let measured = if options.reads {
-            lonely::measure(&options.dir, inodes, options.seed).map(|tree| trees.push(tree))
+            reader_only::measure(&options.dir, inodes, options.seed).map(|tree| trees.push(tree))
         } else {
             beside_small(&options, inodes).map(|at| figures.push(at))
         };

@@ -27,10 +27,10 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::Ino;
 use outrider_core::format::super_block::Super;
-use outrider_core::lsm::choose::Policy;
+use outrider_core::lsm::picker::Policy;
 use outrider_hal::BLOCK_BYTES;
 use outrider_tests::model::Done;
-use outrider_tests::rng::Rng;
+use outrider_tests::sim::rng::Rng;
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;

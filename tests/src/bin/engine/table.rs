@@ -4,9 +4,9 @@
 
 use crate::INODES_FEW;
 use crate::device::KINDS;
-use crate::lonely::Reads;
 use crate::measure::{Cold, Durable, Figures, Pace, WRITERS};
-use outrider_core::lsm::choose::Policy;
+use crate::reader_only::Reads;
+use outrider_core::lsm::picker::Policy;
 use std::time::Duration;
 
 /// Prints what was measured in trees that were built at once.

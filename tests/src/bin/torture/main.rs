@@ -27,7 +27,7 @@ mod tree;
 
 use clap::Parser;
 use ledger::{Ledger, Records};
-use outrider_tests::rng::Rng;
+use outrider_tests::sim::rng::Rng;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -11,7 +11,7 @@
 use super::Planned;
 use crate::scenario::server::BLOCKS;
 use crate::scenario::server::merge::Made;
-use crate::world::World;
+use crate::sim::world::World;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::KeyBytes;
 use outrider_core::format::{BlockNo, ClientId, Seq};

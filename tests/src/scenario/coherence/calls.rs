@@ -6,9 +6,9 @@
 use super::BUSY;
 use super::host::Host;
 use super::vfs::{Place, acl_name, page_bytes};
-use crate::kernel::threads::{Threads, until};
-use crate::rng::Rng;
-use crate::time::{MICRO, MILLI};
+use crate::model::kernel::threads::{Threads, until};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MICRO, MILLI};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr,

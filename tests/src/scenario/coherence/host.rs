@@ -3,12 +3,12 @@
 
 use super::vfs::Caches;
 use super::{Log, RECALLS, STALLS};
-use crate::kernel::threads::{Moves, until};
+use crate::model::kernel::threads::{Moves, until};
 use crate::model::{Done, User};
-use crate::platform::{Call, Platform};
-use crate::rng::Rng;
-use crate::time::{MICRO, MILLI};
-use crate::trace::HostId;
+use crate::sim::platform::{Call, Platform};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MICRO, MILLI};
+use crate::sim::trace::HostId;
 use outrider_core::client::op::{Caller, Op, OpError, Request, RequestId, Valid};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;

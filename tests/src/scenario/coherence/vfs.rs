@@ -13,9 +13,9 @@
 
 use super::CACHE_HITS;
 use super::host::Host;
-use crate::kernel::sema::{Hold, Sema};
-use crate::kernel::threads::until;
 use crate::model::Done;
+use crate::model::kernel::sema::{Hold, Sema};
+use crate::model::kernel::threads::until;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
     Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, Valid, WriteAt, XattrNameBuf,

@@ -4,10 +4,10 @@
 //! they yield a value.
 
 use crate::model::User;
-use crate::platform::{Call, Platform};
-use crate::time::{MILLI, Time};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::time::{MILLI, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::op::{Op, OpError, Reply};
 use outrider_core::format::item::Time as FileTime;
 use std::cell::RefCell;

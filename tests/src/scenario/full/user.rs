@@ -1,8 +1,8 @@
 //! A user who fills a directory tree until the volume is full, and removes trees.
 
 use super::driver::Port;
-use crate::rng::Rng;
-use crate::trace::HostId;
+use crate::sim::rng::Rng;
+use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     FallocateMode, Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply,

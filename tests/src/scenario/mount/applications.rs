@@ -11,15 +11,15 @@
 
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
-use crate::kernel::calls::{File, OpenFlags, Path, Process};
-use crate::kernel::history::{History, Life};
-use crate::kernel::threads::Threads;
-use crate::kernel::{Counts, Failure, Kernel, Pid, Signal};
-use crate::platform::{Platform, Visibility};
-use crate::rng::{Chance, Rng};
-use crate::time::{MICRO, Time};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
+use crate::model::kernel::history::{History, Life};
+use crate::model::kernel::threads::Threads;
+use crate::model::kernel::{Counts, Failure, Kernel, Pid, Signal};
+use crate::sim::platform::{Platform, Visibility};
+use crate::sim::rng::{Chance, Rng};
+use crate::sim::time::{MICRO, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::{
     FallocateMode, NameBuf, Op, OpError, RenameMode, XattrMode, XattrNameBuf,

@@ -4,10 +4,10 @@
 
 use crate::check::feed::Log;
 use crate::model::User;
-use crate::platform::{Call, Platform};
-use crate::time::{MILLI, Time as Moment};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::time::{MILLI, Time as Moment};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::Op;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};

@@ -11,11 +11,11 @@
 
 use crate::check::Checker;
 use crate::model::{Done, User as Name};
-use crate::platform::{Call, Platform};
-use crate::rng::{Chance, Rng};
-use crate::time::MILLI;
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::rng::{Chance, Rng};
+use crate::sim::time::MILLI;
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{

@@ -3,11 +3,11 @@
 //!
 //! What this module deliberately doesn't know: what becomes of the merge.
 
-use crate::platform::Platform;
-use crate::rng::Rng;
-use crate::time::{SECOND, Time};
-use crate::trace::HostId;
-use crate::world::{Workload, World};
+use crate::sim::platform::Platform;
+use crate::sim::rng::Rng;
+use crate::sim::time::{SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::compact::Counters;
 use outrider_core::server::Server;
 use std::time::Duration;

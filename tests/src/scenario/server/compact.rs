@@ -19,8 +19,8 @@
 //! What this module deliberately doesn't know: what a server makes of it.
 
 use super::volume;
-use crate::rng::Rng;
-use crate::time::{MILLI, SECOND};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND};
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::compact::{CompactLimits, Compactor};
 use outrider_core::format::extent::Extent;

@@ -8,8 +8,8 @@
 //!   not heard any more may evict.
 
 use crate::check::server::Log;
-use crate::rng::Rng;
-use crate::time::{MILLI, SECOND};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND};
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::format::key::{IndexKind, Key};
 use outrider_core::format::wire::Kind;

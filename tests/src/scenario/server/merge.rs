@@ -8,8 +8,8 @@
 //!   see now.
 
 use super::{BLOCKS, volume};
-use crate::rng::Rng;
-use crate::world::World;
+use crate::sim::rng::Rng;
+use crate::sim::world::World;
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN};
 use outrider_core::block::{Cache, Limits, Pins, RequestId};
 use outrider_core::btree::Tree;
@@ -21,8 +21,8 @@ use outrider_core::format::root::Root;
 use outrider_core::format::run::Value;
 use outrider_core::format::{BlockNo, Ino, RunId};
 use outrider_core::lsm::build::{BuildSpace, Refused, RunBuilder, Sealed};
-use outrider_core::lsm::choose::Policy;
 use outrider_core::lsm::manifest::Manifest;
+use outrider_core::lsm::picker::Policy;
 use outrider_core::lsm::read::{Fill, PINS_PER_FILL, Reach};
 use outrider_core::lsm::window::{ITEM_BYTES_MAX, WindowLimits};
 use outrider_core::lsm::{KeyRange, range};

@@ -15,10 +15,10 @@
 
 use super::LINK;
 use crate::check::readers::Log;
-use crate::node::{Boot, Guest, Program};
-use crate::rng::Rng;
-use crate::scenario::caller::Caller;
-use crate::time::{MILLI, SECOND};
+use crate::scenario::leader_link::Caller;
+use crate::sim::node::{Boot, Guest, Program};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND};
 use outrider_core::arena::Arena;
 use outrider_core::format::block::{self, Magic, Promise, Volume};
 use outrider_core::format::btree::{self, BlockRef, Node as TreeNode, TreeRoot};

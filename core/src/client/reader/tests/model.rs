@@ -11,7 +11,7 @@ use crate::client::items::{self, Edit, Key, Limits, Miss, Needs, Range, Stop};
 use crate::client::reader::{Busy, Counters, Now, ReaderEvent, ReaderLimits};
 use crate::error::Error;
 use crate::format::key::{Key as Fields, KeyBytes};
-use crate::lsm::choose::Chooser;
+use crate::lsm::picker::Chooser;
 use crate::lsm::tests::{Items, KEYS, Model, compact, key, random_policy};
 use crate::lsm::window::WindowLimits;
 use crate::node::More;

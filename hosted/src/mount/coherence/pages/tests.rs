@@ -6,7 +6,7 @@ use crate::mount::coherence::{Task, Work};
 use outrider_core::client::op::{Caller, Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::lock::client::beliefs::Recall;
+use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_core::lock::{LockName, Mode};
 
 const FILE: Ino = Ino(2000);

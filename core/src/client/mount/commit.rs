@@ -1,0 +1,4 @@
+//! Durability: when a transaction is committed, and when the journal is written.
+
+pub(super) mod syncs;
+pub(super) mod transactions;

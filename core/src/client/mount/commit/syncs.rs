@@ -1,0 +1,185 @@
+//! Sync scheduling: when the journal is written for fsync, for syncfs and at idle.
+//!
+//! # Invariants
+//!
+//! * A sync waits for the journal if the journal can log. Otherwise it makes a transaction due.
+//! * Group commit: all syncs that are waiting when an entry is cut share it. When several threads
+//!   sync in turn, the next entry waits for the threads that were just answered, for at most half
+//!   the duration of the last entry. A thread that syncs alone never waits for others.
+//! * A [whole-mount sync](Mount::begin_sync) completes only when every earlier change is durable.
+//!   It needs no request slot, and no lease if nothing is dirty.
+//! * With [idle sync](Mount::sync_when_idle), a whole-mount sync starts [`IDLE_DELAY`] after the
+//!   last change. An unmounting client that has no server does the same.
+
+use crate::client::mount::ops::slots::Park;
+use crate::client::mount::{Life, Mount};
+use crate::client::op::OpError;
+use crate::format::journal::Author;
+use crate::mutant::{Mutant, is_active};
+use crate::node::More;
+use core::time::Duration;
+use outrider_hal::{Completion, Instant};
+
+/// Upper bound on the group commit delay, however slow the device was.
+const GATHER_MAX: Duration = Duration::from_millis(2);
+
+/// Time without a change after which the mount counts as idle.
+const IDLE_DELAY: Duration = Duration::from_millis(30);
+
+/// State of sync scheduling.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::client::mount) struct Company {
+    /// When the last entry was started.
+    began: Instant,
+    /// Number of syncs that were waiting when it completed.
+    count: usize,
+    /// The next entry waits for that many syncs until this time.
+    until: Instant,
+    /// Number of edits that whole-mount syncs need to be durable.
+    wanted: u64,
+    /// Idle sync is enabled.
+    when_idle: bool,
+    /// Number of edits at the last step, and when that number last changed.
+    edits: u64,
+    edited_at: Instant,
+}
+
+fn syncs(park: &Park) -> bool {
+    matches!(park, Park::Synced { .. })
+}
+
+impl<'m> Mount<'m> {
+    /// Starts to make all changes so far durable, as syncfs(2) requires. Returns the ticket for
+    /// [`poll_sync`](Self::poll_sync). A caller that stops waiting need not cancel anything.
+    pub fn begin_sync(&mut self) -> u64 {
+        self.company.wanted = self.items.edits();
+        self.company.wanted
+    }
+
+    /// The result of a whole-mount sync, or `None` while it is in progress. May change after each
+    /// [`step`](crate::node::Node::step).
+    ///
+    /// File data lost in a failed flush is not reported here: see
+    /// [`Counters::flushes_failed`](crate::client::mount::Counters::flushes_failed).
+    #[must_use]
+    pub fn poll_sync(&self, ticket: u64) -> Option<Result<(), OpError>> {
+        if matches!(self.life, Life::Evicted | Life::Refused) {
+            return Some(Err(OpError::Io));
+        }
+        let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.journal.is_writing();
+        (self.is_synced(ticket) || is_early).then_some(Ok(()))
+    }
+
+    /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the
+    /// window in which a crash loses changes; it does not close it.
+    pub fn sync_when_idle(&mut self) {
+        self.company.when_idle = !is_active(Mutant::IdleNotSynced);
+    }
+
+    /// Whether the first `edits` edits are durable.
+    fn is_synced(&self, edits: u64) -> bool {
+        self.journal.synced().all >= edits || self.items.usage().dirty_items == 0
+    }
+
+    /// Starts an idle sync or a journal write if one is due.
+    pub(in crate::client::mount) fn step_syncs(&mut self, now: Instant) -> More {
+        if self.company.edits != self.items.edits() {
+            (self.company.edits, self.company.edited_at) = (self.items.edits(), now);
+        }
+        if self.idle_timeout().is_some_and(|at| at <= now) {
+            self.begin_sync();
+            return More::Yes;
+        }
+        if self.log_timeout().is_none_or(|at| at > now) {
+            return More::No;
+        }
+        let wants_all = !self.is_synced(self.company.wanted)
+            || self.slots.waits(|park| *park == Park::Synced { data_only: false });
+        if wants_all || self.fs.needed_for_data() > self.journal.synced().all {
+            let since_ms = self.dirty_since_ms(now);
+            self.journal.log(&mut self.items, &mut self.loans, since_ms);
+        } else {
+            self.journal.flush_data(self.items.edits());
+        }
+        self.company.began = now;
+        if self.journal.is_writing() {
+            return More::No;
+        }
+        self.slots.wake(syncs);
+        More::Yes
+    }
+
+    /// When [`step_syncs`](Self::step_syncs) next has work.
+    pub(in crate::client::mount) fn sync_timeout(&self) -> Option<Instant> {
+        [self.idle_timeout(), self.log_timeout()].into_iter().flatten().min()
+    }
+
+    /// When the next idle sync starts, unless another change comes first.
+    fn idle_timeout(&self) -> Option<Instant> {
+        let is_stranded = self.life == Life::Leaving
+            && !self.way.session.is_up()
+            && !is_active(Mutant::UnmountNotLogged);
+        let edits = self.items.edits();
+        let is_needed = self.company.wanted < edits && !self.is_synced(edits);
+        ((self.company.when_idle || is_stranded) && is_needed && self.may_submit())
+            .then(|| self.company.edited_at.plus(IDLE_DELAY))
+    }
+
+    /// When the journal is written next, unless more syncs arrive.
+    fn log_timeout(&self) -> Option<Instant> {
+        if !self.may_submit() || !self.journal.can_log() || self.journal.is_writing() {
+            return None;
+        }
+        match self.slots.waiting(syncs) {
+            _ if !self.is_synced(self.company.wanted) => Some(Instant(0)),
+            0 => None,
+            count if count < self.company.count => Some(self.company.until),
+            _ => Some(Instant(0)),
+        }
+    }
+
+    /// Whether a sync is waiting that the journal cannot serve.
+    pub(in crate::client::mount) fn syncs_need_server(&self) -> bool {
+        !self.journal.can_log() && (self.slots.waits(syncs) || !self.is_synced(self.company.wanted))
+    }
+
+    /// The journal has the blocks that were lent for it, if there are any.
+    pub(in crate::client::mount) fn lend_journal(&mut self) {
+        if let (Some(loan), Some(client)) = (self.loans.journal(), self.client()) {
+            self.journal.lend(loan, Author { client, nonce: self.config.nonce });
+        }
+    }
+
+    /// A transaction has just begun.
+    pub(in crate::client::mount) fn close_journal(&mut self, now: Instant) {
+        let (named, since_ms) = (self.transactions.named(), self.dirty_since_ms(now));
+        let entries = self.journal.close(&mut self.items, named, since_ms);
+        self.transactions.void(entries);
+    }
+
+    /// It is recorded.
+    pub(in crate::client::mount) fn void_journal(&mut self) {
+        self.journal.on_recorded();
+        self.resume_walks();
+        self.slots.wake(syncs);
+    }
+
+    /// The device has done something for the journal.
+    pub(in crate::client::mount) fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
+        if !self.journal.handle_completion(done) {
+            return;
+        }
+        self.company.count = self.slots.waiting(syncs);
+        self.company.until = now.plus((now.since(self.company.began) / 2).min(GATHER_MAX));
+        self.slots.wake(syncs);
+        if is_active(Mutant::LoggedFreesLock) {
+            self.locks.on_durable(now, self.transactions.seq().unwrap_or_default());
+        }
+    }
+
+    /// What the host's clock said at the open transaction's oldest change; 0 if there is no clock.
+    fn dirty_since_ms(&self, now: Instant) -> u64 {
+        let age = now.since(self.due.dirty_since.unwrap_or(now));
+        self.introduction.clock_ms(now).saturating_sub(age.as_millis() as u64)
+    }
+}

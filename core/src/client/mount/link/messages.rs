@@ -1,0 +1,415 @@
+//! What mount and server say to each other, and what of it renews the lease.
+//!
+//! # The lease
+//!
+//! A question for the root is a renewal. Its answer proves that the server heard the mount at some
+//! time after the question was made, so the lease is counted from then; if the question had to be
+//! sent again over another connection that only makes it shorter. A welcome renews it the same way,
+//! from when the greeting was sent. And it is over when the leader hasn't been seen for as long to
+//! write to the mount's device: see `looks`.
+//!
+//! # Invariants
+//!
+//! * Every message is dealt with when it comes, whether anything can be sent or not: the answers
+//!   that make room to send may be behind it.
+//! * What breaks the protocol ends the connection; greeting the next term sorts things out.
+//!
+//! What this module deliberately doesn't know: connections.
+
+use crate::client::mount::locks::file_locks;
+use crate::client::mount::space::orphans::ASKED_MAX;
+use crate::client::mount::{Life, Mount, Violation};
+use crate::client::transaction::Durable;
+use crate::format::key::Key;
+use crate::format::wire::message::{
+    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, Inos, LockTell,
+    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs,
+};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::format::{Seq, Term};
+use crate::lock::client::Reply;
+use crate::lock::{Held, LockName, Mode, ToClient};
+use crate::mutant::{Mutant, is_active};
+use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
+use crate::trace::TraceEvent;
+use outrider_hal::Instant;
+use zerocopy::little_endian::U64;
+
+/// Messages taken in a step.
+const MESSAGES_PER_STEP: u32 = 64;
+
+/// What a message was.
+enum Taken {
+    /// An answer, which is dealt with.
+    Recorded,
+    /// An answer, which brought what was asked for.
+    Lent,
+    /// An answer, of this meaning.
+    Durable(Option<Durable>),
+    Root(RootNow),
+    Numbers(Statfs),
+    Failed(ErrorCode),
+    /// What was said about compaction was heard.
+    Compaction,
+    /// A request, to be answered so.
+    Answer(Answer),
+    /// News of a lock.
+    Told(LockTell),
+}
+
+/// What a request of the server is answered with.
+enum Answer {
+    /// So many blocks go back.
+    Recall(u64),
+    InUse(InoSet),
+    Compact(Result<(), ErrorCode>),
+    /// It was heard.
+    FileLockTell,
+    /// What is held, from this key on.
+    Recover(Key),
+}
+
+/// A question for the root.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::client::mount) struct RootQuestion {
+    /// When it was made.
+    pub(in crate::client::mount) at: Instant,
+    /// It was made because no known root can be read.
+    pub(in crate::client::mount) wanted: bool,
+}
+
+impl<'m> Mount<'m> {
+    /// Deals with connections and messages.
+    pub(in crate::client::mount) fn step_talk(&mut self, now: Instant) {
+        self.way.session.step(now);
+        self.way.step(now);
+        while let Some(end) = self.way.poll_lost(now) {
+            self.on_lost(now, end);
+        }
+        self.judge_device(now);
+        self.judge_leader(now);
+        while let Some(event) = self.way.session.poll_event() {
+            match event {
+                ClientSessionEvent::Up { term, renewed, .. } => {
+                    if renewed {
+                        self.compactor.handle_server();
+                        self.begin_file_locks();
+                    }
+                    self.on_up(now, term);
+                }
+                ClientSessionEvent::Message => {}
+            }
+        }
+        for _ in 0..MESSAGES_PER_STEP {
+            match self.take_message(now) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(Violation) => self.break_off(),
+            }
+        }
+    }
+
+    /// A server has welcomed the mount. It asks what is held, as each does in every term.
+    fn on_up(&mut self, now: Instant, term: Term) {
+        self.counters.greetings += 1;
+        self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
+        if self.life == Life::Evicted {
+            // It has no locks, and the farewell is all it says.
+            return self.way.welcomed();
+        }
+        if self.locks.handle_greeting(term, true).is_err() {
+            return self.break_off();
+        }
+        self.way.welcomed();
+        self.looks.welcomed(self.way.greeted(), self.way.greeted_at());
+        self.renew_lease(now, self.way.greeted_at());
+        self.ask_root_at = now;
+        self.introduction.begin();
+    }
+
+    /// The server has broken the protocol.
+    pub(in crate::client::mount) fn break_off(&mut self) {
+        self.counters.violations += 1;
+        self.way.session.disconnect();
+    }
+
+    fn on_lost(&mut self, now: Instant, end: End) {
+        self.emit(now, TraceEvent::SessionLost { reason: end });
+        match end {
+            End::Refused { error: ErrorCode::Evicted, proven: true } => self.on_evicted(now),
+            End::Farewell => self.on_parted(),
+            End::Closed
+            | End::Record(_)
+            | End::Malformed(_)
+            | End::Breach(_)
+            | End::Silent
+            | End::Late
+            | End::Refused { .. }
+            | End::Refusing(_)
+            | End::OldTerm(_)
+            | End::Replaced
+            | End::Knocked
+            | End::Dropped => {}
+        }
+    }
+
+    fn renew_lease(&mut self, now: Instant, sent: Instant) {
+        self.renewed_at = self.renewed_at.max(sent);
+        self.extend_lease(now);
+    }
+
+    /// The lease is as long as what it rests on allows.
+    pub(in crate::client::mount) fn extend_lease(&mut self, now: Instant) {
+        let from = if is_active(Mutant::MountWithoutLook) {
+            self.renewed_at
+        } else {
+            self.renewed_at.min(self.looks.proven_at())
+        };
+        let until = from.plus(self.config.timing.lease);
+        self.lease_until = self.lease_until.max(until);
+        self.locks.handle_lease(now, until);
+    }
+
+    /// Deals with the message at the head, if there is one; says whether to go on.
+    fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
+        let taken = match self.way.session.head() {
+            None => return Ok(false),
+            Some(Incoming::Answer(_, Outcome::Done(answer))) => {
+                match answer {
+                    ServerAnswer::Orphans(unused) => {
+                        self.orphans.answered(|at| unused.contains(at));
+                        Taken::Recorded
+                    }
+                    ServerAnswer::Transaction(done) => Taken::Durable(
+                        self.transactions.handle_done(&mut self.items, &mut self.loans, &done),
+                    ),
+                    ServerAnswer::Loan(loan) => {
+                        self.loans.handle_loan(&loan);
+                        Taken::Lent
+                    }
+                    ServerAnswer::FileLocks(told) => {
+                        file_locks::hear(&mut self.file_locks, &told).map_err(|_| Violation)?;
+                        Taken::Recorded
+                    }
+                    ServerAnswer::Root(now) => Taken::Root(now),
+                    ServerAnswer::Statfs(numbers) => Taken::Numbers(numbers),
+                    ServerAnswer::CompactReady | ServerAnswer::Compacted => Taken::Compaction,
+                    // It says no more than that it was heard, or is to what a mount doesn't ask.
+                    _ => Taken::Recorded,
+                }
+            }
+            Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Taken::Failed(error),
+            Some(Incoming::Request(request)) => match request {
+                ServerRequest::LockTell(tell) => Taken::Told(tell),
+                ServerRequest::FileLockTell(told) => {
+                    file_locks::hear(&mut self.file_locks, &told).map_err(|_| Violation)?;
+                    Taken::Answer(Answer::FileLockTell)
+                }
+                ServerRequest::Recover(from) => Taken::Answer(Answer::Recover(from.into())),
+                ServerRequest::Recall => Taken::Answer(Answer::Recall(self.on_recall(now))),
+                ServerRequest::InUse(inos) => {
+                    let mut used = InoSet::default();
+                    for (at, ino) in inos.iter().enumerate() {
+                        if self.fs.uses(ino) {
+                            used.insert(at);
+                        }
+                    }
+                    Taken::Answer(Answer::InUse(used))
+                }
+                ServerRequest::Compact(asked) => {
+                    let begun = self.compactor.handle_compact(&asked);
+                    Taken::Answer(Answer::Compact(begun))
+                }
+            },
+        };
+        let Some(ticket) = self.way.session.take(now) else { return Ok(false) };
+        match taken {
+            Taken::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
+            Taken::Told(tell) => {
+                self.on_told(now, &tell)?;
+                let told = Outcome::Done(ClientAnswer::LockTell);
+                let _ = self.way.session.answer(ticket, &told);
+                return Ok(true);
+            }
+            Taken::Recorded => {}
+            Taken::Lent => self.on_lent(),
+            Taken::Durable(done) => self.on_transaction_done(now, done)?,
+            Taken::Root(root) => self.on_root(now, &root)?,
+            Taken::Numbers(numbers) => self.statfs.learn(now, &numbers),
+            Taken::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
+            Taken::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
+        }
+        self.way.session.recorded(ticket);
+        Ok(true)
+    }
+
+    /// Answers a request that was taken.
+    fn answer(&mut self, now: Instant, ticket: Ticket, answer: &Answer) -> Result<(), Violation> {
+        let mut records = heapless::Vec::<HeldRecord, HELD_LOCKS_MAX>::new();
+        let answer = match answer {
+            Answer::Recall(blocks) => ClientAnswer::Recall(*blocks),
+            Answer::InUse(used) => ClientAnswer::InUse(*used),
+            Answer::Compact(Ok(())) => ClientAnswer::Compact,
+            Answer::FileLockTell => ClientAnswer::FileLockTell,
+            Answer::Compact(Err(error)) => {
+                let _ = self.way.session.answer(ticket, &Outcome::Failed(*error, None));
+                return Ok(());
+            }
+            Answer::Recover(from) => {
+                let from = ToClient::Recover { from: *from };
+                match self.locks.handle_message(now, self.way.session.term(), &from) {
+                    Ok(Reply::Batch(_)) => {}
+                    Ok(Reply::Nothing) | Err(_) => return Err(Violation),
+                }
+                let ToClient::Recover { from } = from else { return Err(Violation) };
+                let none = Held { name: LockName::RENAME, mode: Mode::Null };
+                let mut batch = [none; HELD_LOCKS_MAX];
+                let len = self.locks.recover(from, &mut batch);
+                records.extend(batch[..len].iter().map(Held::emit));
+                ClientAnswer::Recover(HeldLocks::new(&records).map_err(|_| Violation)?)
+            }
+        };
+        // If it is stale, nobody waits for it.
+        let _ = self.way.session.answer(ticket, &Outcome::Done(answer));
+        Ok(())
+    }
+
+    /// The server says something about a lock. The root that comes with a grant is known before the
+    /// grant counts.
+    fn on_told(&mut self, now: Instant, tell: &LockTell) -> Result<(), Violation> {
+        let message = ToClient::parse(&tell.lock).map_err(|_| Violation)?;
+        self.trace_lock_received(now, &message);
+        if self.ending.parting {
+            // The farewell gives back all of them.
+            return Ok(());
+        }
+        if let Some(root) = &tell.root {
+            self.note_root(root)?;
+        }
+        match self.locks.handle_message(now, self.way.session.term(), &message) {
+            Ok(Reply::Nothing) => Ok(()),
+            Ok(Reply::Batch(_)) | Err(_) => Err(Violation),
+        }
+    }
+
+    /// Takes note of a durable root.
+    pub(in crate::client::mount) fn note_root(
+        &mut self,
+        root: &ManifestRoot,
+    ) -> Result<(), Violation> {
+        self.reader.set_root(root).map_err(|_| Violation)?;
+        self.items.note_root(root.commit);
+        self.root = self.root.max(root.commit);
+        self.feed.note_root(root);
+        Ok(())
+    }
+
+    fn on_root(&mut self, now: Instant, told: &RootNow) -> Result<(), Violation> {
+        let Some(question) = self.root_question.take() else { return Err(Violation) };
+        self.note_root(&told.root)?;
+        self.feed.learn(told.seq_stable);
+        self.feed.answered();
+        if question.wanted {
+            self.root_wanted = false;
+            self.reader.answer_root(&told.root).map_err(|_| Violation)?;
+        }
+        self.renew_lease(now, question.at);
+        self.way.proven();
+        if self.transactions.seq().is_none() {
+            if told.seq_open == Seq(0) {
+                return Err(Violation);
+            }
+            self.transactions.open(told.seq_open);
+            if self.life == Life::Joining {
+                self.life = Life::Mounted;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
+        self.emit(now, TraceEvent::ServerRefused { kind, error });
+        let later = now.plus(self.config.timing.retry);
+        match kind {
+            Kind::Orphans => {
+                self.orphans.unanswered();
+                self.orphans.ask_later(later);
+                if self.life == Life::Leaving {
+                    self.orphans.abandon();
+                }
+            }
+            Kind::Statfs => self.statfs.on_failed(later),
+            Kind::Root => {
+                self.root_question = None;
+                self.ask_root_at = later;
+            }
+            Kind::Loan => {
+                self.on_loan_refused(now, error);
+            }
+            Kind::Transaction => self.on_transaction_refused(now, error),
+            Kind::Farewell => self.on_farewell_failed(later),
+            Kind::CompactReady | Kind::Compacted => {
+                self.on_compaction_answered(now, kind, Some(error))?;
+            }
+            // What never fails, and what a mount doesn't ask.
+            _ => return Err(Violation),
+        }
+        Ok(())
+    }
+
+    /// Asks what is to be asked.
+    pub(in crate::client::mount) fn step_questions(&mut self, now: Instant) {
+        if !self.way.session.is_up() {
+            return;
+        }
+        if self.ending.parting {
+            return;
+        }
+        self.send_lock_messages(now);
+        self.send_file_locks();
+        self.step_introduction(now);
+        let due = self.ask_root_at <= now || self.root_wanted || self.wants_feed();
+        if due && self.root_question.is_none() && self.ask(&ClientRequest::Root) {
+            self.counters.roots += 1;
+            self.feed.asked();
+            self.root_question = Some(RootQuestion { at: now, wanted: self.root_wanted });
+            self.ask_root_at = now.plus(self.config.timing.renew);
+        }
+        self.ask_numbers(now);
+        self.ask_about_orphans(now);
+    }
+
+    /// Asks the leader how full the volume is. Returns false if the request cannot be sent now.
+    pub(in crate::client::mount) fn request_statfs(&mut self) -> bool {
+        self.way.session.request(&ClientRequest::Statfs).is_ok()
+    }
+
+    /// Sends a request, if there is room for it.
+    fn ask(&mut self, request: &ClientRequest<'_>) -> bool {
+        self.way.session.request(request).is_ok()
+    }
+
+    fn send_lock_messages(&mut self, now: Instant) {
+        while self.way.session.can_request(Kind::LockAsk).is_ok() {
+            let Some(message) = self.locks.poll_message(now) else { return };
+            let sent = self.ask(&ClientRequest::LockAsk(message.emit()));
+            assert!(sent, "room was looked for");
+            self.counters.lock_messages += 1;
+            self.trace_lock_sent(now, &message);
+        }
+    }
+
+    fn ask_about_orphans(&mut self, now: Instant) {
+        let question = self.orphans.question(now);
+        if question.is_empty() {
+            return;
+        }
+        let records: heapless::Vec<_, ASKED_MAX> =
+            question.iter().map(|ino| U64::new(ino.0)).collect();
+        let Ok(inos) = Inos::new(&records) else { return self.orphans.abandon() };
+        if self.ask(&ClientRequest::Orphans(inos)) {
+            self.counters.orphan_questions += 1;
+            self.orphans.asked();
+        }
+    }
+}

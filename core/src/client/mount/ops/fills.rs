@@ -1,0 +1,57 @@
+//! Has the reader bring what operations wait for.
+
+use super::slots::{Park, Stage};
+use crate::client::mount::Mount;
+use crate::client::op::OpError;
+use crate::client::reader::ReaderEvent;
+use crate::node::More;
+use outrider_hal::Instant;
+
+/// Runs, leaves of the manifest or handfuls of items that the reader looks at in a step.
+const READER_BUDGET: u32 = 64;
+
+impl Mount<'_> {
+    /// Has the reader bring what operations wait for, and runs them when it is there.
+    pub(in crate::client::mount) fn step_fills(&mut self, now: Instant) -> More {
+        while let Some(at) =
+            self.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))
+        {
+            let Stage::Parked(Park::Fill { at: key, range, .. }) = self.slots.stage(at) else {
+                break;
+            };
+            if self.reader.want(&mut self.items, key, range).is_err() {
+                break;
+            }
+            let asked = Park::Fill { at: key, range, asked: true };
+            self.slots.stand(at, Stage::Parked(asked));
+        }
+        self.step_feed();
+        let more = self.reader.step(&mut self.items, READER_BUDGET);
+        while let Some(event) = self.reader.poll_event() {
+            self.on_reader_event(now, event);
+        }
+        more
+    }
+
+    fn on_reader_event(&mut self, now: Instant, event: ReaderEvent) {
+        match event {
+            ReaderEvent::Filled { range } => self.slots.wake(
+                |park| matches!(park, Park::Fill { at, asked: true, .. } if range.contains(at)),
+            ),
+            ReaderEvent::Failed { at: failed, range, error: _ } => {
+                self.counters.reads_failed += 1;
+                while let Some(at) = self.slots.oldest_parked(
+                    |park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed),
+                ) {
+                    self.fail(now, at, OpError::Io);
+                }
+                self.slots.wake(
+                    |park| matches!(park, Park::Fill { at, asked: true, .. } if range.contains(at)),
+                );
+            }
+            ReaderEvent::RootWanted => self.root_wanted = true,
+            ReaderEvent::Searched(found) => self.on_searched(now, found),
+            ReaderEvent::Scanned(result) => self.on_scanned(result),
+        }
+    }
+}

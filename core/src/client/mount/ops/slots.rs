@@ -1,0 +1,619 @@
+//! The operations in progress: requests of the platform, and deletions of unused inodes.
+//!
+//! ```text
+//!            begin             run: waits             woken
+//!    Free ---------> Ready <--------------> Parked ---------> Ready
+//!     ^                |
+//!     |                | run: over, or the platform's turn
+//!     |                v                                 resumed
+//!     +----- Said (an answer to be taken) ---> Away -------------------> Ready
+//!             over                        moving data, asking
+//! ```
+//!
+//! There are many slots, but only a few operations are *active*: from a run until they end, or
+//! until they wait for a lock, for another operation or for the server. Only active operations use
+//! the device and the platform's buffers for file data.
+//!
+//! # Invariants
+//!
+//! * An active operation waits only for this host, so operations that wait for other hosts delay
+//!   no others, however many they are.
+//! * The oldest operation that can run runs first, and those that wait for one thing get it in the
+//!   order in which they came.
+//! * No query looks at the operations that wait for a lock, for an inode or for a commit: each
+//!   [`Park`] without parameters has a queue of its own.
+//! * One user cannot take all slots: see [`Quota`].
+
+use crate::arena::{Arena, ArenaFull, LazyVec};
+use crate::client::fs::Task;
+use crate::client::items::{Key, Range};
+use crate::client::mount::MountLimits;
+use crate::client::op::{
+    self, Caller, Lent, Op, OpError, Reply, Request, Stretch, Transfer, Valid,
+};
+use crate::file_locks::client::Closing;
+use crate::format::Ino;
+use crate::format::item::Time;
+use crate::indexed::{Indexed, Record};
+use crate::mutant::{Mutant, is_active};
+use crate::quota::{Limit, LimitLog, LimitReached, Quota};
+use core::ops::RangeInclusive;
+use outrider_hal::Instant;
+
+/// What a parked operation waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::client::mount) enum Park {
+    /// A fill; and whether the reader has taken it.
+    Fill { at: Key, range: Range, asked: bool },
+    /// A transaction to become durable.
+    Durable,
+    /// Its changes to be durable, by the journal or by a transaction.
+    Synced { data_only: bool },
+    /// The end of the copying for a snapshot.
+    Snapshot,
+    /// A lock.
+    Lock,
+    /// The kernel to have forgotten the names in these directories.
+    Recall([Option<Ino>; 2]),
+    /// The leader to hear that locks of a file have ended with a close.
+    Closing(Closing),
+    /// Another operation to release an inode: see [`Slots::park_busy`].
+    Busy,
+    /// Numbers for inodes.
+    Inos,
+    /// Blocks for file data.
+    Blocks,
+    /// Newer numbers of the volume.
+    Statfs,
+    /// These to say that so many blocks are free; until this time.
+    Space { blocks: u64, until: Instant },
+    /// Bytes being set to zero on the device.
+    Zeroing,
+    /// A server to have so many edits, which only the journal has, and then what follows.
+    Recorded { edits: u64 },
+    /// The answer to this question for a root, and then part of a feed of changes.
+    Feed { question: u64 },
+    /// That part, which the reader is at.
+    Reading,
+    /// This time: then it is tried again.
+    Until(Instant),
+}
+
+/// The reasons to wait that have a queue of their own. All others share one, which is searched.
+const QUEUED: [Park; 9] = [
+    Park::Lock,
+    Park::Busy,
+    Park::Durable,
+    Park::Synced { data_only: false },
+    Park::Synced { data_only: true },
+    Park::Snapshot,
+    Park::Inos,
+    Park::Blocks,
+    Park::Statfs,
+];
+const LOCK: Queue = Queue::Parked(0);
+const BUSY: Queue = Queue::Parked(1);
+
+impl Park {
+    /// Whether the wait ends without the help of other hosts, so that an operation stays active.
+    fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Park::Fill { .. } | Park::Snapshot | Park::Zeroing | Park::Reading | Park::Until(_)
+        ) || is_active(Mutant::WaiterStaysActive)
+    }
+}
+
+/// Where a slot is in its life.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::client::mount) enum Stage {
+    Free,
+    Ready,
+    Parked(Park),
+    /// There is something to say to the platform: [`Body::say`].
+    Said,
+    /// The platform moves data.
+    Moving,
+    /// The platform answers a question about the caller.
+    Asking,
+}
+
+/// What is to be said to the platform.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
+pub(in crate::client::mount) enum Say {
+    Done(Result<Reply, OpError>),
+    Transfer(Transfer),
+    Ask(op::Question),
+}
+
+/// Whether a signal has interrupted a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Signal {
+    /// Its time is up: it ends as soon as it can.
+    Over,
+    /// It may go on until this time.
+    Due(Instant),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct State {
+    stage: Stage,
+    /// Its position in the order of arrival.
+    age: u64,
+    /// The id and the user of a request; `None` for a deletion.
+    request: Option<(op::RequestId, u32)>,
+    is_active: bool,
+    signal: Option<Signal>,
+    changes_names: bool,
+    /// The inode that it last waited for in [`Park::Busy`].
+    awaited: Ino,
+    /// It was woken for that inode, and has yet to wake the next waiter.
+    has_baton: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Queue {
+    /// Ready and active.
+    Running,
+    /// Ready, but not active yet.
+    Backlog,
+    Said,
+    /// Moving or asking.
+    Away,
+    /// Parked for this reason of [`QUEUED`].
+    Parked(u8),
+    /// Parked for another reason.
+    Mixed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lookup {
+    /// By queue, group within the queue, and age.
+    Queue(Queue, u64, u64),
+    Request(Option<op::RequestId>),
+    User(u32),
+    Signal(Signal),
+}
+
+impl Record for State {
+    type Key = Lookup;
+
+    fn index_of(key: &Lookup) -> usize {
+        match key {
+            Lookup::Queue(..) => 0,
+            Lookup::Request(_) => 1,
+            Lookup::User(_) => 2,
+            Lookup::Signal(_) => 3,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<Lookup> {
+        match index {
+            0 => {
+                let queue = self.queue();
+                let group = match queue {
+                    LOCK => u64::from(self.changes_names),
+                    BUSY => self.awaited.0,
+                    _ => 0,
+                };
+                Some(Lookup::Queue(queue, group, self.age))
+            }
+            1 => Some(Lookup::Request(self.request.map(|(id, _)| id))),
+            2 => self.request.map(|(_, user)| Lookup::User(user)),
+            _ => self.signal.map(Lookup::Signal),
+        }
+    }
+}
+
+impl State {
+    fn queue(&self) -> Queue {
+        match &self.stage {
+            Stage::Ready if self.is_active => Queue::Running,
+            Stage::Ready => Queue::Backlog,
+            Stage::Said => Queue::Said,
+            Stage::Free | Stage::Moving | Stage::Asking => Queue::Away,
+            Stage::Parked(park) => {
+                let queued = QUEUED.iter().position(|queued| queued == park);
+                queued.map_or(Queue::Mixed, |at| Queue::Parked(at as u8))
+            }
+        }
+    }
+
+    fn is_parked(&self, sort: impl Fn(&Park) -> bool) -> bool {
+        matches!(&self.stage, Stage::Parked(park) if sort(park))
+    }
+}
+
+fn all_of(queue: Queue) -> RangeInclusive<Lookup> {
+    Lookup::Queue(queue, 0, 0)..=Lookup::Queue(queue, u64::MAX, u64::MAX)
+}
+
+/// The operations of one group of a queue, from this age on.
+fn group_of(queue: Queue, group: u64, age: u64) -> RangeInclusive<Lookup> {
+    Lookup::Queue(queue, group, age)..=Lookup::Queue(queue, group, u64::MAX)
+}
+
+/// The queues for the reasons of this sort.
+fn queues_of(sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = Queue> {
+    (0..QUEUED.len()).filter(move |at| sort(&QUEUED[*at])).map(|at| Queue::Parked(at as u8))
+}
+
+const DELETIONS: RangeInclusive<Lookup> = Lookup::Request(None)..=Lookup::Request(None);
+
+/// An operation.
+pub(in crate::client::mount) struct Body<'m> {
+    pub(in crate::client::mount) request: Request<&'m mut [u8]>,
+    pub(in crate::client::mount) task: Task,
+    pub(in crate::client::mount) say: Option<Say>,
+    /// What it says rests on no lease: it was ended for a signal, or tells what is under no lock.
+    pub(in crate::client::mount) unleased: bool,
+    /// What may be believed of what it says.
+    pub(in crate::client::mount) valid: Valid,
+    pub(in crate::client::mount) has_awaited_lock: bool,
+    /// What is deleted, if it is a deletion.
+    pub(in crate::client::mount) deletes: Option<Ino>,
+    /// What is to be set to zero on the device for it.
+    pub(in crate::client::mount) zero: Option<Stretch>,
+    /// How often something it needs could not be read.
+    pub(in crate::client::mount) failures: u8,
+}
+
+impl Body<'_> {
+    fn idle() -> Self {
+        let (caller, now) = (Caller::new(0, 0, 0), Time::default());
+        let request = Request { caller, now, op: Op::Statfs, lent: None };
+        Body {
+            request,
+            task: Task::answer(),
+            say: None,
+            unleased: false,
+            valid: Valid::default(),
+            has_awaited_lock: false,
+            deletes: None,
+            zero: None,
+            failures: 0,
+        }
+    }
+}
+
+/// The slots.
+pub(in crate::client::mount) struct Slots<'m> {
+    states: Indexed<'m, State, 4>,
+    bodies: LazyVec<'m, Body<'m>>,
+    requests_max: u32,
+    deletions_max: u32,
+    active_max: u32,
+    deletions: u32,
+    active: u32,
+    /// Operations in [`Queue::Mixed`]. Each step asks about them several times.
+    mixed: u32,
+    ages: u64,
+    reached: LimitLog,
+}
+
+impl<'m> Slots<'m> {
+    pub(in crate::client::mount) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &MountLimits,
+    ) -> Result<Self, ArenaFull> {
+        let count = limits.requests + limits.deletions;
+        Ok(Slots {
+            states: Indexed::carve(arena, count)?,
+            bodies: arena.lazy(count)?,
+            requests_max: limits.requests,
+            deletions_max: limits.deletions,
+            active_max: limits.active,
+            deletions: 0,
+            active: 0,
+            mixed: 0,
+            ages: 0,
+            reached: LimitLog::default(),
+        })
+    }
+
+    /// How many are in use.
+    pub(in crate::client::mount) fn used(&self) -> usize {
+        self.states.len() as usize
+    }
+
+    /// How many there are.
+    pub(in crate::client::mount) fn count(&self) -> u32 {
+        self.requests_max + self.deletions_max
+    }
+
+    /// Takes a request, if its user may have another slot. An urgent one may have any, including
+    /// the last, which is kept for it.
+    #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
+    pub(in crate::client::mount) fn begin(
+        &mut self,
+        id: op::RequestId,
+        is_urgent: bool,
+        request: Request<&'m mut [u8]>,
+    ) -> Result<usize, Request<&'m mut [u8]>> {
+        let (user, used) = (request.caller.uid, self.states.len() - self.deletions);
+        let of_user = || self.states.count(Lookup::User(user)..=Lookup::User(user));
+        let quota = Quota { total: self.requests_max - 1 };
+        if let Err(reached) = quota.check(Limit::Requests, user, used, of_user)
+            && !(is_urgent && used < self.requests_max)
+        {
+            self.reached.note(reached);
+            return Err(request);
+        }
+        let at = self.enter(Some((id, user)), request.op.changed_dirs() != [None; 2]);
+        self.bodies[at].request = request;
+        Ok(at)
+    }
+
+    /// A limit that was reached since the last call.
+    pub(in crate::client::mount) fn poll_limit(&mut self) -> Option<LimitReached> {
+        self.reached.poll()
+    }
+
+    /// Begins a deletion; says whether there was a free slot.
+    pub(in crate::client::mount) fn begin_deletion(&mut self, ino: Ino) -> bool {
+        self.begin_background(ino, Task::delete(ino))
+    }
+
+    /// Begins a task that frees space of an inode, in a slot for deletions, if one is free.
+    pub(in crate::client::mount) fn begin_background(&mut self, ino: Ino, task: Task) -> bool {
+        if !self.has_room_for_deletion() {
+            return false;
+        }
+        self.deletions += 1;
+        let at = self.enter(None, false);
+        self.bodies[at].task = task;
+        self.bodies[at].deletes = Some(ino);
+        true
+    }
+
+    /// Whether a deletion could begin.
+    pub(in crate::client::mount) fn has_room_for_deletion(&self) -> bool {
+        self.deletions < self.deletions_max
+    }
+
+    /// Inodes that are being deleted.
+    pub(in crate::client::mount) fn deleting(&self) -> impl Iterator<Item = Ino> + '_ {
+        self.states.range(DELETIONS).filter_map(|slot| self.bodies[slot as usize].deletes)
+    }
+
+    fn enter(&mut self, request: Option<(op::RequestId, u32)>, changes_names: bool) -> usize {
+        self.ages += 1;
+        let state = State {
+            stage: Stage::Ready,
+            age: self.ages,
+            request,
+            is_active: false,
+            signal: None,
+            changes_names,
+            awaited: Ino(0),
+            has_baton: false,
+        };
+        let at = self.states.insert(state).expect("the limits were checked") as usize;
+        match self.bodies.get_mut(at) {
+            Some(body) => *body = Body::idle(),
+            None => self.bodies.grow_to(at + 1, Body::idle),
+        }
+        at
+    }
+
+    /// Frees a slot, and returns the memory that was lent to it.
+    pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
+        let state = self.states.remove(at as u32);
+        self.deletions -= u32::from(state.request.is_none());
+        self.active -= u32::from(state.is_active);
+        self.mixed -= u32::from(state.queue() == Queue::Mixed);
+        self.bodies[at].request.lent.take()
+    }
+
+    /// A signal has come for a request: it is to end by `due`, unless one has come before.
+    pub(in crate::client::mount) fn signal(&mut self, at: usize, due: Instant) {
+        self.states.update(at as u32, |state| _ = state.signal.get_or_insert(Signal::Due(due)));
+    }
+
+    /// The first operation that changes names, waits for a lock, and of which this is true.
+    pub(in crate::client::mount) fn waits_for_lock(
+        &self,
+        is_meant: impl Fn(&Body<'m>) -> bool,
+    ) -> Option<usize> {
+        self.slots(group_of(LOCK, 1, 0)).find(|at| is_meant(&self.bodies[*at]))
+    }
+
+    pub(in crate::client::mount) fn body(&mut self, at: usize) -> &mut Body<'m> {
+        &mut self.bodies[at]
+    }
+
+    pub(in crate::client::mount) fn stage(&self, at: usize) -> Stage {
+        self.states.get(at as u32).map_or(Stage::Free, |state| state.stage)
+    }
+
+    fn state(&self, at: usize) -> &State {
+        &self.states[at as u32]
+    }
+
+    fn update(&mut self, at: usize, change: impl FnOnce(&mut State)) {
+        let counts = |state: &State| (state.is_active, state.queue() == Queue::Mixed);
+        let before = counts(self.state(at));
+        self.states.update(at as u32, change);
+        let after = counts(self.state(at));
+        self.active = self.active + u32::from(after.0) - u32::from(before.0);
+        self.mixed = self.mixed + u32::from(after.1) - u32::from(before.1);
+    }
+
+    /// Moves an operation to a stage other than [`Stage::Free`].
+    pub(in crate::client::mount) fn stand(&mut self, at: usize, stage: Stage) {
+        let is_over = stage == Stage::Said && matches!(self.bodies[at].say, Some(Say::Done(_)));
+        let rests = is_over || matches!(stage, Stage::Parked(park) if !park.is_local());
+        self.update(at, |state| {
+            (state.stage, state.is_active) = (stage, state.is_active && !rests);
+        });
+    }
+
+    /// Parks an operation until another releases this inode.
+    pub(in crate::client::mount) fn park_busy(&mut self, at: usize, ino: Ino) {
+        self.update(at, |state| state.awaited = ino);
+        self.stand(at, Stage::Parked(Park::Busy));
+    }
+
+    /// Wakes the oldest operation from this age on that waits for an inode, and hands it the baton.
+    pub(in crate::client::mount) fn wake_busy(&mut self, ino: Ino, age: u64) {
+        if let Some(slot) = self.states.first(group_of(BUSY, ino.0, age)) {
+            self.update(slot as usize, |it| (it.stage, it.has_baton) = (Stage::Ready, true));
+        }
+    }
+
+    /// If the operation has the baton: the inode, and the age from which waiters follow it.
+    pub(in crate::client::mount) fn take_baton(&mut self, at: usize) -> Option<(Ino, u64)> {
+        let State { has_baton, awaited, age, .. } = *self.state(at);
+        has_baton.then(|| {
+            self.update(at, |state| state.has_baton = false);
+            (awaited, age + 1)
+        })
+    }
+
+    pub(in crate::client::mount) fn id(&self, at: usize) -> op::RequestId {
+        self.state(at).request.map_or(op::RequestId(0), |(id, _)| id)
+    }
+
+    fn slots(&self, keys: RangeInclusive<Lookup>) -> impl Iterator<Item = usize> {
+        self.states.range(keys).map(|slot| slot as usize)
+    }
+
+    fn first(&self, queue: Queue) -> Option<usize> {
+        self.slots(all_of(queue)).next()
+    }
+
+    fn oldest_of(&self, slots: impl Iterator<Item = usize>) -> Option<usize> {
+        slots.min_by_key(|at| self.state(*at).age)
+    }
+
+    /// The operations without a queue of their own that wait for something of this sort.
+    fn mixed(&self, sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = usize> {
+        let mixed = self.slots(all_of(Queue::Mixed)).take(self.mixed as usize);
+        mixed.filter(move |at| self.state(*at).is_parked(&sort))
+    }
+
+    /// The slot of a request in progress.
+    pub(in crate::client::mount) fn find(&self, id: op::RequestId) -> Option<usize> {
+        self.states.find(Lookup::Request(Some(id))).map(|slot| slot as usize)
+    }
+
+    /// The oldest of those whose stage is of this sort; but see
+    /// [`oldest_parked`](Self::oldest_parked).
+    pub(in crate::client::mount) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
+        let heads = [Queue::Running, Queue::Backlog, Queue::Said].map(|queue| self.first(queue));
+        let others = heads.into_iter().flatten().chain(self.slots(all_of(Queue::Away)));
+        let parked = self.oldest_parked(|park| sort(&Stage::Parked(*park)));
+        self.oldest_of(others.filter(|at| sort(&self.state(*at).stage)).chain(parked))
+    }
+
+    /// The oldest that can run: it is active, or may become so.
+    pub(in crate::client::mount) fn oldest_ready(&self) -> Option<usize> {
+        let backlog = if self.active < self.active_max { self.first(Queue::Backlog) } else { None };
+        self.oldest_of(self.first(Queue::Running).into_iter().chain(backlog))
+    }
+
+    /// The same, which is active from now on.
+    pub(in crate::client::mount) fn start_oldest_ready(&mut self) -> Option<usize> {
+        let at = self.oldest_ready()?;
+        self.update(at, |state| state.is_active = true);
+        Some(at)
+    }
+
+    /// The oldest that has something to say.
+    pub(in crate::client::mount) fn oldest_said(&self) -> Option<usize> {
+        self.first(Queue::Said)
+    }
+
+    /// The oldest that waits for something of this sort. Of those that wait for a lock or an inode
+    /// it considers only the first group.
+    pub(in crate::client::mount) fn oldest_parked(
+        &self,
+        sort: impl Fn(&Park) -> bool,
+    ) -> Option<usize> {
+        let heads = queues_of(&sort).filter_map(|queue| self.first(queue));
+        self.oldest_of(heads.chain(self.mixed(&sort).next()))
+    }
+
+    /// The oldest that has something to say for which no lease is needed.
+    pub(in crate::client::mount) fn oldest_unleased(&self) -> Option<usize> {
+        self.slots(all_of(Queue::Said)).find(|at| self.bodies[*at].unleased)
+    }
+
+    /// An interrupted request whose time is up and that can end: neither the platform nor the
+    /// device has a part in it at the moment.
+    pub(in crate::client::mount) fn overdue(
+        &mut self,
+        now: Instant,
+        ends: impl Fn(&Body<'_>) -> bool,
+    ) -> Option<usize> {
+        let due = |at| Lookup::Signal(Signal::Due(at));
+        let can_end = |slots: &Self, at: usize| {
+            let body = &slots.bodies[at];
+            let rests = match slots.state(at).stage {
+                Stage::Ready => true,
+                Stage::Parked(park) => park != Park::Zeroing,
+                Stage::Said => !matches!(body.say, Some(Say::Done(_))),
+                Stage::Free | Stage::Moving | Stage::Asking => false,
+            };
+            rests && ends(body)
+        };
+        // New ones come first, so that ending many in a row does not pass the others each time.
+        while let Some(slot) = self.states.first(due(Instant(0))..=due(now)) {
+            self.states.update(slot, |state| state.signal = Some(Signal::Over));
+            if can_end(self, slot as usize) {
+                return Some(slot as usize);
+            }
+        }
+        let over = Lookup::Signal(Signal::Over);
+        self.slots(over..=over).find(|at| can_end(self, *at))
+    }
+
+    /// When the time of the next interrupted request is up.
+    pub(in crate::client::mount) fn next_signal(&self) -> Option<Instant> {
+        let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
+        match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {
+            Signal::Due(due) => Some(due),
+            Signal::Over => None,
+        }
+    }
+
+    /// The oldest that waits for bytes to be set to zero, which has not begun.
+    pub(in crate::client::mount) fn next_to_zero(&self) -> Option<usize> {
+        self.mixed(|park| *park == Park::Zeroing).find(|at| self.bodies[*at].zero.is_some())
+    }
+
+    /// Lets those run that wait for something of this sort.
+    pub(in crate::client::mount) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
+        for queue in queues_of(&sort) {
+            while let Some(at) = self.first(queue) {
+                self.stand(at, Stage::Ready);
+            }
+        }
+        let mut age = 0;
+        for _ in 0..self.mixed {
+            let Some(slot) = self.states.first(group_of(Queue::Mixed, 0, age)) else { break };
+            age = self.states[slot].age + 1;
+            if self.states[slot].is_parked(&sort) {
+                self.stand(slot as usize, Stage::Ready);
+            }
+        }
+    }
+
+    /// Whether any waits for something of this sort.
+    pub(in crate::client::mount) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
+        self.oldest_parked(sort).is_some()
+    }
+
+    /// How many do.
+    pub(in crate::client::mount) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
+        let queued: u32 = queues_of(&sort).map(|queue| self.states.count(all_of(queue))).sum();
+        queued as usize + self.mixed(&sort).count()
+    }
+
+    /// The first time that one waits for.
+    pub(in crate::client::mount) fn next_time(&self) -> Option<Instant> {
+        let time = |at| if let Stage::Parked(Park::Until(at)) = at { Some(at) } else { None };
+        self.mixed(|_| true).filter_map(|at| time(self.stage(at))).min()
+    }
+}

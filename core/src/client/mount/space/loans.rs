@@ -1,0 +1,214 @@
+//! The timing of a mount's loan requests, and what it reclaims before it reports ENOSPC.
+//!
+//! # Invariants
+//!
+//! * The dirty budget never exceeds what the blocks held for runs can take. A transaction therefore
+//!   needs no further space, and a lock can always be released.
+//! * A request fails with ENOSPC only after the mount has returned its spare blocks, trimmed its
+//!   speculative preallocation, committed what it frees and asked again. That takes at most
+//!   [`FREEING_MAX`].
+//! * When the server recalls blocks for another mount, this mount does the same.
+
+use crate::client::budget::DirtyBudget;
+use crate::client::loans::Counters;
+use crate::client::mount::ops::slots::Park;
+use crate::client::mount::{Life, Mount};
+use crate::format::Ino;
+use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
+use crate::format::wire::message::{ClientRequest, LoanPurpose};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::mutant::{Mutant, is_active};
+use crate::node::More;
+use core::time::Duration;
+use outrider_hal::Instant;
+
+/// How long a request that needs space waits for what this mount is freeing.
+pub(in crate::client::mount) const FREEING_MAX: Duration = Duration::from_secs(5);
+/// How long freed blocks are committed at once after a recall.
+const HURRY: Duration = Duration::from_secs(1);
+/// The least time between two scans of all inodes for abandoned preallocation.
+const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The timers of loan requests.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::client::mount) struct Pauses {
+    /// Since when the server has had less than was wanted.
+    since: Instant,
+    /// Until when requests wait for what is being freed, if any do.
+    freeing_until: Option<Instant>,
+    /// When the last scan began.
+    scanned_at: Option<Instant>,
+    /// A recall is served again when the trims that it started have ended.
+    recall_pending: bool,
+}
+
+impl Mount<'_> {
+    /// Asks for loans, and returns what is not needed.
+    pub(in crate::client::mount) fn step_loans(&mut self, now: Instant) -> More {
+        let mut more = self.step_reclaim(now);
+        let is_over = self.loans.awaits_freed() && !self.expects_space(now);
+        if is_over || self.loans_due().is_some_and(|due| due <= now) {
+            self.loans.retry();
+        }
+        if !self.loans.is_short() {
+            self.pauses.since = now;
+        }
+        self.loans.keep_data(self.behind && !is_active(Mutant::GivenBackUnwritten));
+        self.note_dirty();
+        self.loans.step();
+        let is_wider = self.narrow_dirty_budget();
+        if self.loans.poll_wake() || is_wider {
+            self.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
+            self.due.room_at = now;
+            more = More::Yes;
+        }
+        if self.way.session.is_up() && !self.ending.parting && self.journal.is_ready() {
+            self.send_loan_request();
+        }
+        more
+    }
+
+    fn send_loan_request(&mut self) {
+        let session = &mut self.way.session;
+        if self.loans.is_unsent()
+            && session.can_request(Kind::Loan).is_ok()
+            && let Some(mut request) = self.loans.request()
+        {
+            if !session.has(FEATURE_LOAN_PURPOSE) {
+                request.purpose = LoanPurpose::Unstated;
+            }
+            if session.request(&ClientRequest::Loan(request)).is_ok() {
+                self.counters.loans += 1;
+                self.loans.handle_sent();
+            }
+        }
+    }
+
+    /// Limits the dirty budget to what the blocks for runs can take. Returns whether it has grown.
+    ///
+    /// The items of the transaction in flight count against it, since each may be changed again.
+    pub(in crate::client::mount) fn narrow_dirty_budget(&mut self) -> bool {
+        let max = self.loans.fitting();
+        let least = if is_active(Mutant::DirtyWithoutBlocks) { 1024 } else { 0 };
+        self.items.narrow(max.dirty_items.max(least), max.dirty_chunks.max(least))
+    }
+
+    fn note_dirty(&mut self) {
+        let usage = self.items.usage();
+        let dirty =
+            DirtyBudget { dirty_items: usage.dirty_items, dirty_chunks: usage.dirty_chunks };
+        self.loans.note_dirty(dirty, self.slots.used() > 0);
+    }
+
+    /// Starts the next trim or scan.
+    fn step_reclaim(&mut self, now: Instant) -> More {
+        if self.pauses.recall_pending {
+            self.due.hurries_until = now.plus(HURRY);
+            if !self.fs.is_trimming() && self.slots.deleting().all(|ino| ino == Ino(0)) {
+                // Trimmed blocks that no transaction had named are back in the pool.
+                self.loans.handle_recall();
+                self.pauses.recall_pending = false;
+            }
+        }
+        if self.life == Life::Mounted
+            && (self.fs.is_trimming() || self.fs.is_scanning())
+            && self.slots.has_room_for_deletion()
+            && let Some((ino, task)) = self.fs.poll_reclaim()
+        {
+            self.slots.begin_background(ino, task);
+            return More::Yes;
+        }
+        More::No
+    }
+
+    /// Starts to reclaim speculative preallocation, because a request here lacks space.
+    pub(in crate::client::mount) fn reclaim_preallocation(&mut self, now: Instant) {
+        self.fs.trim_all();
+        let is_due = self.pauses.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
+        if is_due && self.statfs.ino_next > Ino(0) {
+            self.pauses.scanned_at = Some(now);
+            self.fs.scan_all(self.statfs.ino_next);
+        }
+    }
+
+    /// When the server is asked again after it had less than was needed.
+    pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
+        let due = self.pauses.since.plus(self.config.timing.retry * self.loans.patience());
+        self.loans.needs_retry().then_some(due)
+    }
+
+    /// Whether files are being deleted or trimmed.
+    pub(in crate::client::mount) fn is_deleting(&self) -> bool {
+        !self.orphans.is_empty()
+            || (self.life == Life::Mounted && self.fs.is_trimming())
+            || self.slots.deleting().any(|ino| ino != Ino(0))
+    }
+
+    /// Whether blocks are on their way back to the server.
+    fn is_freeing(&self) -> bool {
+        self.loans.is_freeing() || self.is_deleting()
+    }
+
+    /// Whether this mount may be about to free blocks. A long scan is waited for only at its start.
+    pub(in crate::client::mount) fn expects_space(&self, now: Instant) -> bool {
+        let is_scanning = self.fs.is_scanning() || self.slots.deleting().next().is_some();
+        self.is_freeing()
+            || (is_scanning && self.pauses.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
+    }
+
+    /// Another mount needs blocks. Returns how many come back, including those being freed.
+    pub(in crate::client::mount) fn on_recall(&mut self, now: Instant) -> u64 {
+        self.note_dirty();
+        let spare = self.loans.handle_recall();
+        self.fs.trim_all();
+        self.pauses.recall_pending |= self.life == Life::Mounted && self.fs.is_trimming();
+        if !self.is_freeing() {
+            return spare;
+        }
+        self.due.hurries_until = now.plus(HURRY);
+        // The size of what is still to be deleted or trimmed is not known.
+        spare + self.loans.blocks.freed.count().max(1)
+    }
+
+    /// A loan request was answered.
+    pub(in crate::client::mount) fn on_lent(&mut self) {
+        if !self.loans.is_waited_for() {
+            self.pauses.freeing_until = None;
+        }
+        if self.loans.poll_data_lent() {
+            // The size of speculative preallocation follows the free space.
+            self.statfs.refresh();
+        }
+        self.lend_journal();
+        self.note_loan_done();
+    }
+
+    /// The server has refused to lend anything.
+    pub(in crate::client::mount) fn on_loan_refused(&mut self, now: Instant, error: ErrorCode) {
+        self.pauses.since = now;
+        let is_needed = error == ErrorCode::NoSpace && self.loans.is_waited_for();
+        let mut spare = 0;
+        if is_needed && self.pauses.freeing_until.is_none() {
+            // Blocks held for data can serve runs, and the reverse.
+            self.note_dirty();
+            spare = self.loans.handle_recall();
+            self.reclaim_preallocation(now);
+        }
+        let until = self.pauses.freeing_until.unwrap_or(now.plus(FREEING_MAX));
+        let is_early = is_needed && (spare > 0 || self.expects_space(now)) && now < until;
+        if is_early && !is_active(Mutant::FreeingIgnored) {
+            self.pauses.freeing_until = Some(until);
+            self.loans.handle_too_early();
+        } else {
+            self.pauses.freeing_until = None;
+            self.loans.handle_refused(error);
+        }
+        self.note_loan_refused(now, error);
+    }
+
+    /// The counters of its loans.
+    #[must_use]
+    pub fn loan_counters(&self) -> Counters {
+        self.loans.counters()
+    }
+}

@@ -1,0 +1,176 @@
+//! The numbers for statfs(2): the server's, corrected by this mount's own changes.
+//!
+//! # Invariants
+//!
+//! * Every data block that this mount has allocated or freed is counted once: by the server, if its
+//!   transaction was durable when the server was asked, and otherwise here.
+//! * The server is therefore not asked while it has an unanswered transaction that allocates or
+//!   frees blocks. After [`WAIT_MAX`] it is asked anyway, and the lower figure is assumed.
+//! * statfs(2) waits up to [`WAIT_MAX`] for unlinked files to be deleted.
+
+use crate::client::mount::Mount;
+use crate::client::mount::ops::slots::Park;
+use crate::client::op;
+use crate::format::Ino;
+use crate::format::wire::message::Statfs;
+use crate::mutant::{Mutant, is_active};
+use core::time::Duration;
+use outrider_hal::Instant;
+
+/// The longest wait for a transaction, and for deletions.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Poll interval for the end of a transaction.
+const POLL: Duration = Duration::from_millis(2);
+
+/// Data blocks that this mount has allocated and freed since it started.
+#[derive(Debug, Clone, Copy, Default)]
+struct Totals {
+    used: u64,
+    freed: u64,
+}
+
+/// The volume's numbers. They are under no lock.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::client::mount) struct StatfsCache {
+    /// The corrected numbers, as of the last step.
+    pub(in crate::client::mount) volume: op::Statfs,
+    /// No inode has this number or a higher one.
+    pub(in crate::client::mount) ino_next: Ino,
+    /// The server's count of free blocks, and the changes of this mount that it includes.
+    reported: (u64, Totals),
+    at: Option<Instant>,
+    /// The changes that the answer to the outstanding request will include.
+    asked: Option<Totals>,
+    /// The numbers are fetched although no request waits for them.
+    is_stale: bool,
+    /// The server is not asked before this time.
+    retry_at: Instant,
+    /// Since when the request has waited for a transaction.
+    deferred_since: Option<Instant>,
+    /// Since when statfs(2) calls have waited.
+    waiting_since: Option<Instant>,
+}
+
+impl StatfsCache {
+    pub(in crate::client::mount) fn new(blocks: u64) -> StatfsCache {
+        let volume =
+            op::Statfs { blocks, blocks_free: 0, blocks_available: 0, inodes: 0, inodes_free: 0 };
+        StatfsCache {
+            volume,
+            ino_next: Ino(0),
+            reported: (0, Totals::default()),
+            at: None,
+            asked: None,
+            is_stale: true,
+            retry_at: Instant(0),
+            deferred_since: None,
+            waiting_since: None,
+        }
+    }
+
+    /// Whether the numbers may be used: they are recent, or there is no server to ask.
+    pub(in crate::client::mount) fn are_good(
+        &self,
+        now: Instant,
+        age: Duration,
+        is_up: bool,
+    ) -> bool {
+        self.at.is_some_and(|at| !is_up || now < at.plus(age))
+    }
+
+    /// Takes the server's answer.
+    pub(in crate::client::mount) fn learn(&mut self, now: Instant, answer: &Statfs) {
+        // Blocks run out long before inode numbers do.
+        let inodes = u64::MAX >> 1;
+        self.volume = op::Statfs {
+            blocks: answer.blocks,
+            blocks_free: answer.blocks_free,
+            blocks_available: answer.blocks_free,
+            inodes,
+            inodes_free: inodes - answer.ino_next.0.min(inodes),
+        };
+        self.ino_next = answer.ino_next;
+        self.reported = (answer.blocks_free, self.asked.take().unwrap_or_default());
+        self.at = Some(now);
+    }
+
+    /// The request has failed.
+    pub(in crate::client::mount) fn on_failed(&mut self, retry_at: Instant) {
+        (self.asked, self.is_stale, self.retry_at) = (None, true, retry_at);
+    }
+
+    /// Has the numbers fetched again.
+    pub(in crate::client::mount) fn refresh(&mut self) {
+        self.is_stale = true;
+    }
+
+    fn correct(&mut self, totals: Totals) {
+        let (free, known) = self.reported;
+        let free = free.saturating_add(totals.freed + known.used);
+        let free = free.saturating_sub(totals.used + known.freed).min(self.volume.blocks);
+        (self.volume.blocks_free, self.volume.blocks_available) = (free, free);
+    }
+}
+
+impl Mount<'_> {
+    /// When the server is to be asked: at the start, since there may be no server when the numbers
+    /// are needed, and whenever a request waits and they are old.
+    pub(in crate::client::mount) fn numbers_due(&self) -> Option<Instant> {
+        let StatfsCache { at, asked, is_stale, retry_at, .. } = self.statfs;
+        let is_awaited = self.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
+        let old = at.map(|at| at.plus(self.config.timing.statfs_age)).filter(|_| is_awaited);
+        let due = if is_stale { Some(retry_at) } else { old.map(|old| old.max(retry_at)) };
+        due.filter(|_| asked.is_none())
+    }
+
+    /// Asks the server, if that is due.
+    pub(in crate::client::mount) fn ask_numbers(&mut self, now: Instant) {
+        if self.numbers_due().is_none_or(|due| due > now) {
+            return;
+        }
+        let (used, freed) = (&self.loans.blocks.used, &self.loans.blocks.freed);
+        let mut known = Totals { used: used.durable_blocks(), freed: freed.durable_blocks() };
+        if used.in_flight_blocks() + freed.in_flight_blocks() > 0 && self.transactions.is_sent() {
+            if now < self.statfs.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
+                self.statfs.retry_at = now.plus(POLL);
+                return;
+            }
+            known.freed += freed.in_flight_blocks();
+        }
+        if self.request_statfs() {
+            self.counters.statfs += 1;
+            let statfs = &mut self.statfs;
+            (statfs.asked, statfs.is_stale, statfs.deferred_since) = (Some(known), false, None);
+        }
+    }
+
+    /// Answers statfs(2). Without a server or a lease it uses the last numbers, since umount(8)
+    /// calls it before it unmounts.
+    pub(in crate::client::mount) fn step_numbers(&mut self, now: Instant) {
+        if !is_active(Mutant::StatfsOmitsOwnChanges) {
+            let blocks = &self.loans.blocks;
+            self.statfs.correct(Totals { used: blocks.used.total(), freed: blocks.freed.total() });
+        }
+        if !self.slots.waits(|park| *park == Park::Statfs) {
+            self.statfs.waiting_since = None;
+            return;
+        }
+        let is_up = self.way.session.is_up();
+        let until = self.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
+        if is_up && self.may_submit() && now < until {
+            self.step_orphans(now);
+            self.orphans.hurry();
+            if self.is_deleting() {
+                return;
+            }
+        }
+        if !self.statfs.are_good(now, self.config.timing.statfs_age, is_up) {
+            return;
+        }
+        self.statfs.waiting_since = None;
+        while let Some(at) = self.slots.oldest_parked(|park| *park == Park::Statfs) {
+            self.slots.body(at).unleased = true;
+            self.finish(at, Ok(op::Reply::Statfs(self.statfs.volume)));
+        }
+    }
+}

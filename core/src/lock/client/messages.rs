@@ -1,0 +1,257 @@
+//! What a lock client hears from its server, and says to it.
+//!
+//! What this module deliberately doesn't know: the phases in which a lock is given back.
+
+use super::kernel_cache::Belief;
+use super::{LockClient, Phase, Refused, Reply, Standing, Violation};
+use crate::format::Term;
+use crate::format::key::Key;
+use crate::lock::{Held, LockName, Mode, Refusal, ToClient, ToServer};
+use crate::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+
+impl LockClient<'_> {
+    /// A server has been greeted. Messages of other terms are refused from now on. `recorded` says
+    /// that the server will ask what is held, as the metadata server does in every term; else it
+    /// knows that nothing is. Until that is done
+    /// nothing is sent, but what is held can be used. Greeting the same term again changes nothing.
+    pub fn handle_greeting(&mut self, term: Term, recorded: bool) -> Result<(), Violation> {
+        if term == self.term {
+            return Ok(());
+        }
+        if term < self.term && !is_active(Mutant::GrantOfOldTerm) {
+            return Err(Violation::Term);
+        }
+        if !recorded && !self.holds_nothing() {
+            return Err(Violation::Forgotten);
+        }
+        self.term = term;
+        self.standing = Standing::Recovering;
+        for slot in 0..self.table.slots_end() {
+            let lock = &mut self.locks[slot as usize];
+            lock.told = Mode::Null;
+            lock.generation = 0;
+            lock.asked = Mode::Null;
+            lock.retry_at = None;
+            lock.retries = 0;
+            if self.table.name(slot).is_some() {
+                self.relist(slot);
+            }
+        }
+        if !recorded {
+            self.go_live();
+        }
+        Ok(())
+    }
+
+    /// A message from the server of this term.
+    pub fn handle_message(
+        &mut self,
+        now: Instant,
+        term: Term,
+        message: &ToClient,
+    ) -> Result<Reply, Violation> {
+        let is_old = term < self.term && is_active(Mutant::GrantOfOldTerm);
+        if term != self.term && !is_old {
+            return Err(Violation::Term);
+        }
+        let reply = match *message {
+            ToClient::Grant { name, generation, mode } => {
+                self.on_grant(now, name, generation, mode)?;
+                Reply::Nothing
+            }
+            ToClient::Revoke { name, generation, to } => {
+                self.on_revoke(now, name, generation, to)?;
+                Reply::Nothing
+            }
+            ToClient::Refuse { name, mode, refusal } => {
+                self.on_refuse(now, name, mode, refusal)?;
+                Reply::Nothing
+            }
+            // A client that the server has just come to know is asked too, and has nothing yet.
+            ToClient::Recover { from }
+                if self.standing == Standing::Recovering || self.holds_nothing() =>
+            {
+                Reply::Batch(from)
+            }
+            ToClient::Recover { .. } => return Err(Violation::NotAsked),
+        };
+        self.trim(now);
+        Ok(reply)
+    }
+
+    /// Fills the batch with what is held, in the order of the names, from this key on; returns how
+    /// many that are. None, and recovery is over. A lock that is being given back is still held.
+    pub fn recover(&mut self, from: Key, batch: &mut [Held]) -> usize {
+        assert!(!batch.is_empty(), "a batch must be able to hold something");
+        let mut len = 0;
+        for slot in 0..self.table.slots_end() {
+            let mode = self.locks[slot as usize].mode;
+            let Some(name) = self.table.name(slot) else { continue };
+            if mode == Mode::Null || name.start() < from {
+                continue;
+            }
+            let at = batch[..len].partition_point(|held| held.name < name);
+            if at < batch.len() {
+                len = batch.len().min(len + 1);
+                batch[at..len].rotate_right(1);
+                batch[at] = Held { name, mode };
+            }
+        }
+        for held in &batch[..len] {
+            let slot = self.table.find(&held.name).expect("it has just been listed");
+            self.locks[slot as usize].told = held.mode;
+            self.relist(slot);
+        }
+        if len == 0 && self.standing == Standing::Recovering {
+            self.go_live();
+        }
+        len
+    }
+
+    fn holds_nothing(&self) -> bool {
+        self.views().all(|view| view.mode == Mode::Null)
+    }
+
+    /// The next message for the server. None while it is being told what is held.
+    pub fn poll_message(&mut self, now: Instant) -> Option<ToServer> {
+        while let Some(slot) = self.outbox.pop_front(&mut self.in_outbox) {
+            let message = self.due(slot);
+            let lock = &mut self.locks[slot as usize];
+            match message {
+                Some(ToServer::Release { kept, .. }) => lock.told = kept,
+                Some(ToServer::Request { mode, .. }) => lock.asked = mode,
+                None => continue,
+            }
+            self.relist(slot);
+            self.trim(now);
+            return message;
+        }
+        None
+    }
+
+    fn on_grant(
+        &mut self,
+        now: Instant,
+        name: LockName,
+        generation: u64,
+        mode: Mode,
+    ) -> Result<(), Violation> {
+        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
+        let lock = &mut self.locks[slot as usize];
+        if lock.asked != mode || mode == Mode::Null {
+            return Err(Violation::NotAsked);
+        }
+        if generation <= lock.generation {
+            return Err(Violation::Generation);
+        }
+        if lock.revoke.is_some() || !mode.covers(lock.mode) {
+            return Err(Violation::Revoking);
+        }
+        if !lock.mode.reads() {
+            self.refresh += 1;
+            lock.refresh = self.refresh;
+            lock.belief = Belief::since(now);
+        }
+        lock.asked = Mode::Null;
+        lock.retries = 0;
+        lock.generation = generation;
+        lock.mode = mode;
+        lock.told = mode;
+        self.advance(now, slot);
+        Ok(())
+    }
+
+    /// What has been given back already needs no answer: the release, sent or due, is it.
+    fn on_revoke(
+        &mut self,
+        now: Instant,
+        name: LockName,
+        generation: u64,
+        to: Mode,
+    ) -> Result<(), Violation> {
+        let Some(slot) = self.table.find(&name) else { return Ok(()) };
+        let lock = &self.locks[slot as usize];
+        if lock.told == Mode::Null {
+            // What is held but has not been reported can't have been granted in this term.
+            return if lock.mode == Mode::Null { Ok(()) } else { Err(Violation::Generation) };
+        }
+        if generation < lock.generation {
+            return Ok(());
+        }
+        if generation > lock.generation {
+            return Err(Violation::Generation);
+        }
+        if !lock.told.covers(to) {
+            return Err(Violation::Revoking);
+        }
+        if !to.covers(lock.mode) {
+            self.start_revoke(now, slot, to, Phase::Grace { until: now.plus(self.limits.grace) });
+        }
+        Ok(())
+    }
+
+    fn on_refuse(
+        &mut self,
+        now: Instant,
+        name: LockName,
+        mode: Mode,
+        refusal: Refusal,
+    ) -> Result<(), Violation> {
+        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
+        let lock = &mut self.locks[slot as usize];
+        if lock.asked != mode || mode == Mode::Null {
+            return Err(Violation::NotAsked);
+        }
+        lock.asked = Mode::Null;
+        let final_refusal = match refusal {
+            Refusal::Full | Refusal::ClientFull => {
+                lock.retries += 1;
+                lock.retries > self.limits.retries
+            }
+            Refusal::Recovering => false,
+        };
+        if !final_refusal {
+            lock.retry_at = Some(now.plus(self.limits.retry));
+        } else {
+            lock.retries = 0;
+            while let Some(index) = self.locks[slot as usize].waiters.front() {
+                let op = index / self.limits.holds_per_op;
+                self.unqueue_hold(index);
+                self.ops[op as usize].result = Err(Refused::Server(refusal));
+                self.ready.include(&mut self.in_ready, op);
+            }
+        }
+        self.relist(slot);
+        if refusal != Refusal::Recovering {
+            self.give_back_idle(now);
+        }
+        Ok(())
+    }
+
+    /// The message that the lock's state calls for.
+    pub(super) fn due(&self, slot: u32) -> Option<ToServer> {
+        if self.standing != Standing::Live {
+            return None;
+        }
+        let lock = &self.locks[slot as usize];
+        let name = self.table.name(slot)?;
+        if lock.told != lock.mode {
+            let (generation, kept) = (lock.generation, lock.mode);
+            return Some(ToServer::Release { name, generation, kept });
+        }
+        let first = self.holds[lock.waiters.front()? as usize].mode;
+        let mode = lock.needs(first);
+        let free = lock.asked == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
+        (free && mode != Mode::Null).then_some(ToServer::Request { name, mode })
+    }
+
+    fn go_live(&mut self) {
+        self.standing = Standing::Live;
+        for slot in 0..self.table.slots_end() {
+            if self.table.name(slot).is_some() {
+                self.relist(slot);
+            }
+        }
+    }
+}

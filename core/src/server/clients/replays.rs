@@ -1,0 +1,55 @@
+//! When journals are [replayed](crate::server::request::replay), and what people hear of it.
+//!
+//! # Invariants
+//!
+//! * Evictions and farewells take nothing from a client that has a journal.
+//! * A journal that can't be read keeps its client's locks for as long as that takes. Only an
+//!   operator gives it up, by a word that comes after the failure.
+//!
+//! What this module deliberately doesn't know: what is in a journal.
+
+use crate::error::{Error, Stop};
+use crate::mutant::{Mutant, is_active};
+use crate::server::Server;
+use crate::server::events::ServerEvent;
+use crate::server::request::replay::Replayed;
+use crate::server::request::table::{Slot, Work};
+use crate::server::request::{Context, Halt, Progress};
+use outrider_hal::Instant;
+
+impl Server<'_> {
+    /// Does the next part of the replay that this request has to make first, if there is one.
+    pub(in crate::server) fn replay(
+        &mut self,
+        now: Instant,
+        index: usize,
+    ) -> Option<Result<Progress, Halt>> {
+        let Slot { work, replay, pins, payload, client, .. } = &mut self.office.table.slots[index];
+        let is_due = match work {
+            Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
+            _ => matches!(work, Work::Farewell),
+        };
+        let members = is_due.then_some(&mut self.office.members)?;
+        let member = members.find(*client).filter(|member| member.has_journal)?;
+        let (store, scratch) = (&mut self.store, self.scratch.as_deref_mut().expect("carved"));
+        let mut cx = Context { store, pins, scratch, volume_blocks: self.config.volume.blocks() };
+        let stepped = replay.step(&mut cx, member, payload);
+        match stepped {
+            Ok(Replayed::Entries(count)) => {
+                self.office.planner.on_recorded(now);
+                self.counters.replayed += 1;
+                self.events.push(ServerEvent::Replayed(*client, count));
+            }
+            Ok(Replayed::All { is_whole: false }) => {
+                self.counters.journals_damaged += 1;
+                self.events.push(ServerEvent::JournalDamaged(*client));
+            }
+            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. }))) if !member.is_journal_unread => {
+                member.is_journal_unread = true;
+                self.events.push(ServerEvent::JournalUnread(*client, blkno));
+            }
+            Ok(Replayed::Nothing | Replayed::All { is_whole: true }) | Err(_) => {}
+        }
+        Some(stepped.map(|_| Progress::More))
+    }
+}

@@ -1,0 +1,102 @@
+//! The room that the next compaction has: how large it may be, and where its outputs go.
+//!
+//! # Invariants
+//!
+//! * The compaction reserve is never lent to a client, which could stall while it holds it.
+//! * A compaction is chosen so that its outputs fit into the long extents that it may take.
+
+use crate::error::Stop;
+use crate::format::run::SEGMENT_BLOCKS;
+use crate::lsm::picker::Bounds;
+use crate::mutant::{Mutant, is_active};
+use crate::server::request::Context;
+use crate::store::finalize::{FREE_MIN, RESERVE_TARGET};
+use crate::store::reserves::{
+    LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, data_floor, lend_floor, long_floor,
+};
+
+/// With this many free blocks in fragments, and few in long extents, a volume is fragmented.
+const FRAGMENT_BLOCKS_MIN: u64 = 4 * SEGMENT_BLOCKS;
+/// Inputs of a compaction into fragments. The rest of a manifest change is left for the outputs.
+const FRAGMENT_INPUTS_MAX: usize = 10;
+/// Outputs of the length of the longest extent that a compaction can count on.
+const OUTPUTS_MIN: u64 = 10;
+
+/// Where the outputs of a compaction go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::server) struct Placement {
+    /// Blocks that must stay free.
+    pub(super) floor: u64,
+    /// The shortest extents that suffice are used, so that long ones stay free.
+    pub(super) uses_fragments: bool,
+}
+
+impl Default for Placement {
+    fn default() -> Placement {
+        Placement { floor: FREE_MIN, uses_fragments: false }
+    }
+}
+
+/// The free space, as measured before a compaction is chosen.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Room {
+    volume_blocks: u64,
+    free: u64,
+    /// Free blocks in long extents, counted as far as that matters.
+    long: u64,
+    longest: u64,
+}
+
+impl Room {
+    pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<Room, Stop> {
+        let (space, cache) = (&cx.store.trees.free, &mut cx.store.cache);
+        let enough = data_floor(cx.volume_blocks) + 2 * MERGE_BLOCKS_MAX;
+        let longest = space.find(cx.volume_blocks, cache, cx.pins)?;
+        Ok(Room {
+            volume_blocks: cx.volume_blocks,
+            free: space.free_blocks(),
+            long: space.count_long(LONG_BLOCKS, enough, cache, cx.pins)?,
+            longest: longest.map_or(0, |extent| extent.len()),
+        })
+    }
+
+    fn is_fragmented(&self) -> bool {
+        self.long < data_floor(self.volume_blocks)
+            && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
+            && !is_active(Mutant::FragmentsUnused)
+    }
+
+    fn spare(&self, floor: u64) -> u64 {
+        self.free.saturating_sub(floor).min(self.long.saturating_sub(long_floor(floor)))
+    }
+
+    /// Whether only the server can compact: it takes space as it needs it, and may use the reserve.
+    pub(super) fn is_tight(&self) -> bool {
+        self.is_fragmented()
+            || self.spare(lend_floor(self.volume_blocks)) < MERGE_BLOCKS_MIN + 2 * SEGMENT_BLOCKS
+    }
+
+    /// The placement for a client's compaction, or the server's. While deletes wait, the server may
+    /// also use the blocks that the commit reserve holds beyond its usual size.
+    pub(super) fn placement(&self, is_remote: bool, is_urgent: bool) -> Placement {
+        let floor = match (is_remote, is_urgent) {
+            (true, _) => lend_floor(self.volume_blocks),
+            (false, false) => FREE_MIN,
+            (false, true) => FREE_MIN - RESERVE_TARGET,
+        };
+        Placement { floor, uses_fragments: self.is_fragmented() }
+    }
+
+    /// The largest inputs whose outputs fit, with `extra` blocks on top.
+    pub(super) fn bounds(&self, placement: Placement, extra: u64) -> Bounds {
+        let spare = self.spare(placement.floor).saturating_sub(extra + SEGMENT_BLOCKS / 2);
+        let blocks = spare - spare / 16;
+        Bounds {
+            blocks: match self.longest {
+                SEGMENT_BLOCKS.. => blocks,
+                longest => blocks.min(longest * OUTPUTS_MIN),
+            },
+            runs: if placement.uses_fragments { FRAGMENT_INPUTS_MAX } else { usize::MAX },
+        }
+    }
+}

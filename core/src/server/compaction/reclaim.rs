@@ -1,0 +1,142 @@
+//! Compaction on demand: garbage is removed at once when a loan finds no space.
+//!
+//! A round asks the picker for sweeps with a growing patience, until it finds none.
+//!
+//! | pressure | caused by | last patience |
+//! |---|---|---|
+//! | [`Pressure::Mild`] | a refused loan for growth; a loan from the delete reserve | 8 |
+//! | [`Pressure::Urgent`] | a refused loan for deletes | [`EXHAUSTIVE`]: all garbage |
+//!
+//! # Invariants
+//!
+//! * A round ends, because sweeps do. It is not repeated before another transaction is durable.
+//! * Only waiting deletes cause a compaction of the whole tree, and only until they get space.
+
+use crate::lsm::picker::EXHAUSTIVE;
+use crate::mutant::{Mutant, is_active};
+use crate::server::timers::MERGE_LOOK;
+use outrider_hal::Instant;
+
+/// The patience of each stage of a round.
+const STAGES: [u64; 3] = [8, 64, EXHAUSTIVE];
+
+/// How badly space is needed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::server) enum Pressure {
+    /// Garbage that is cheap to remove is worth it.
+    Mild,
+    /// Deletes wait: all garbage is worth it.
+    Urgent,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    pressure: Pressure,
+    /// The next transaction number of the durable root when the round began.
+    seq: u64,
+    stage: usize,
+}
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::server) struct Reclaim {
+    round: Option<Round>,
+    /// The last round that ran to its end.
+    finished: Option<Round>,
+    /// When the planner is woken for the round.
+    wake_at: Instant,
+}
+
+impl Reclaim {
+    /// Starts a round, or raises its pressure. `seq` is the durable root's next transaction number.
+    pub(in crate::server) fn press(&mut self, pressure: Pressure, seq: u64) {
+        let is_repeat = self.finished.is_some_and(|at| at.seq == seq && at.pressure >= pressure);
+        if is_repeat || is_active(Mutant::GarbageKept) {
+            return;
+        }
+        let round = self.round.get_or_insert(Round { pressure, seq, stage: 0 });
+        round.pressure = round.pressure.max(pressure);
+        self.wake();
+    }
+
+    /// Deletes have got space: the round goes on only with what is cheap.
+    pub(in crate::server) fn relieve(&mut self) {
+        if let Some(round) = &mut self.round {
+            (round.pressure, round.stage) = (Pressure::Mild, 0);
+        }
+    }
+
+    /// The patience for the next sweep, during a round.
+    pub(in crate::server) fn patience(&self) -> Option<u64> {
+        self.round.map(|round| STAGES[round.stage])
+    }
+
+    pub(super) fn is_urgent(&self) -> bool {
+        self.round.is_some_and(|round| round.pressure == Pressure::Urgent)
+    }
+
+    /// The picker has found no sweep with this patience.
+    pub(super) fn on_nothing(&mut self, patience: u64) {
+        let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == patience) else {
+            return;
+        };
+        if round.pressure == Pressure::Urgent && round.stage + 1 < STAGES.len() {
+            round.stage += 1;
+        } else {
+            self.finished = self.round.take();
+        }
+        self.wake();
+    }
+
+    /// A compaction has failed. The next loan that finds no space starts another round.
+    pub(super) fn abandon(&mut self) {
+        self.round = None;
+    }
+
+    /// No sweep can start now.
+    pub(super) fn put_off(&mut self, now: Instant) {
+        self.wake_at = now.plus(MERGE_LOOK);
+    }
+
+    /// A sweep may be able to start.
+    pub(super) fn wake(&mut self) {
+        self.wake_at = Instant(0);
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.round.map(|_| self.wake_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finish(reclaim: &mut Reclaim) -> heapless::Vec<u64, 4> {
+        core::iter::from_fn(|| reclaim.patience().inspect(|at| reclaim.on_nothing(*at))).collect()
+    }
+
+    #[test]
+    fn only_urgent_pressure_compacts_everything() {
+        let mut reclaim = Reclaim::default();
+        reclaim.press(Pressure::Mild, 1);
+        assert_eq!(finish(&mut reclaim), [8]);
+        reclaim.press(Pressure::Urgent, 1);
+        assert_eq!(finish(&mut reclaim), STAGES);
+        reclaim.press(Pressure::Urgent, 2);
+        reclaim.on_nothing(8);
+        reclaim.relieve();
+        assert_eq!(finish(&mut reclaim), [8]);
+    }
+
+    #[test]
+    fn round_is_repeated_only_after_another_transaction() {
+        let mut reclaim = Reclaim::default();
+        reclaim.press(Pressure::Urgent, 1);
+        finish(&mut reclaim);
+        reclaim.press(Pressure::Mild, 1);
+        assert_eq!(reclaim.poll_timeout(), None);
+        reclaim.press(Pressure::Mild, 2);
+        assert_eq!(reclaim.patience(), Some(8));
+    }
+}

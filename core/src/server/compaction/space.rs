@@ -1,0 +1,254 @@
+//! The space of a merge: taken before anything is written to it, and given up in one plan with what
+//! has come of the merge.
+//!
+//! # Invariants
+//!
+//! * It stands under whoever writes it, in one list: in quarantine under the leader's round, or in
+//!   the tree of loans under the client's number. So it is found by the same proof as all else that
+//!   this writer has, whoever leads then.
+//! * From the plan that takes it to the one that gives it up the list has all of it: free space,
+//!   the list, and the runs that were made never share a block, nor miss one.
+//! * Runs that a reader of an older root may come to are freed on a list that nobody takes from
+//!   while it reads.
+//!
+//! What this module deliberately doesn't know: what is merged, and when a commit is durable.
+
+use super::budget::Placement;
+use crate::error::{Corruption, Error, Stop};
+use crate::format::extent::Extent;
+use crate::format::records::{LIST_MAX, LoanKey, OwnerKind, Pool, QuarantineKey};
+use crate::format::run::SEGMENT_BLOCKS;
+use crate::format::{ClientId, RunId};
+use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
+use crate::lsm::picker::Choice;
+use crate::mutant::{Mutant, is_active};
+use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
+use crate::store::edits::Place;
+use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor};
+use heapless::Vec;
+use zerocopy::IntoBytes;
+
+/// A shorter extent is of no use, if more is wanted.
+const PIECE_MIN: u64 = 16;
+/// Outputs that a merge into fragments leaves unplanned, in case its estimate is too low.
+const SPARE_RUNS: u64 = 2;
+/// Lists of this part and later ones are those of merges; the ones before are of reserves.
+const PART: u16 = 1 << 15;
+
+const _: () = assert!(CHANGE_MAX <= LIST_MAX);
+
+/// Who writes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::server) enum Holder {
+    /// The leader of this round.
+    Leader(u64),
+    /// A client, for the first or the second compaction that it is asked for.
+    Client(ClientId, u8),
+}
+
+impl Holder {
+    /// Where the list of its space stands.
+    fn list(self) -> Place {
+        match self {
+            Holder::Leader(round) => {
+                let (kind, part) = (OwnerKind::Round as u8, PART.into());
+                QuarantineKey { kind, owner: round.into(), part }.into()
+            }
+            Holder::Client(client, place) => loan_key(client, place).into(),
+        }
+    }
+
+    /// Whether a mistake leaves its space without an owner.
+    fn is_forgotten(self) -> bool {
+        match self {
+            Holder::Leader(_) => is_active(Mutant::MergeSpaceUnowned),
+            Holder::Client(..) => is_active(Mutant::CompactionSpaceUnowned),
+        }
+    }
+}
+
+fn loan_key(client: ClientId, place: u8) -> LoanKey {
+    let part = u16::from(place).into();
+    LoanKey { client: client.0.into(), pool: Pool::Compaction as u8, part }
+}
+
+/// What has been taken for a merge so far.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Taken {
+    /// All of it, ascending.
+    pub(in crate::server) extents: Vec<Extent, CHANGE_MAX>,
+    /// What of it the merge is to get, once that is durable, each for the run of this number.
+    pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
+    /// Blocks that are still to be taken. In fragments only blocks for items count.
+    wanted: u64,
+    placement: Placement,
+    /// The mean length of the inputs.
+    input_blocks: u64,
+}
+
+impl Taken {
+    /// Forgets what was taken.
+    pub(in crate::server) fn clear(&mut self) {
+        self.extents.clear();
+        self.grants.clear();
+    }
+
+    /// Sets how much is to be taken for a choice, and where.
+    pub(in crate::server) fn plan(&mut self, choice: &Choice, placement: Placement) {
+        let blocks: u64 = choice.runs().map(|run| run.entry.blocks()).sum();
+        let items: u64 = choice.runs().map(|run| u64::from(run.entry.item_blocks.get())).sum();
+        // A tail begins a run of its own.
+        let tail = u64::from(choice.tail_after.is_some());
+        self.wanted = match placement.uses_fragments {
+            true => items + items / 32 + 1 + tail * RUN_BLOCKS_MIN,
+            false => blocks + blocks / 32 + 4 + tail * SEGMENT_BLOCKS / 4,
+        };
+        (self.placement, self.input_blocks) = (placement, blocks / choice.runs().count() as u64);
+    }
+
+    /// Begins to take for a client, which cannot ask for more and so gets `extra` blocks.
+    pub(in crate::server) fn begin(&mut self, choice: &Choice, placement: Placement, extra: u64) {
+        self.clear();
+        self.plan(choice, placement);
+        self.wanted += extra;
+    }
+
+    /// What was taken has not sufficed.
+    pub(in crate::server) fn want_more(&mut self, run_blocks: u64) {
+        self.wanted = if self.placement.uses_fragments { LONG_BLOCKS } else { run_blocks };
+    }
+
+    /// The next extent, of `room` more that the merge can have, and how much of it counts.
+    fn find(
+        &self,
+        room: u64,
+        run_blocks: u64,
+        cx: &mut Context<'_, '_>,
+    ) -> Result<Option<(Extent, Extent, u64)>, Stop> {
+        let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
+        let free = trees.free.free_blocks();
+        let most = run_blocks.min(free.saturating_sub(self.placement.floor));
+        if room == 0 || most == 0 {
+            return Ok(None);
+        }
+        if !self.placement.uses_fragments {
+            // Pieces of one size: the last would be too short to be of use.
+            let pieces = self.wanted.div_ceil(run_blocks).clamp(1, room);
+            let piece = self.wanted.div_ceil(pieces).min(most);
+            let found = find_for_run(piece, trees, cache, cx.pins)?;
+            let found = found.map(|whole| (whole, part_for_run(whole, piece, trees)));
+            let found = found.filter(|(_, part)| part.len() >= piece.min(PIECE_MIN));
+            return Ok(found.map(|(whole, part)| (whole, part, part.len())));
+        }
+        let all = with_overhead(self.wanted);
+        let mut least = with_overhead(self.wanted.div_ceil(room.saturating_sub(SPARE_RUNS).max(1)));
+        if free < data_floor(cx.volume_blocks) {
+            // Shorter runs than the inputs would take more of the reserves for indices and filters.
+            least = least.max(self.input_blocks.min(all));
+        }
+        let Some(whole) = trees.free.find(least.min(most), cache, cx.pins)? else {
+            return Ok(None);
+        };
+        // A run of no more than this length can be moved into fragments by a later merge.
+        let (part, _) = whole.split(least.max(all.min(2 * LONG_BLOCKS)).min(most));
+        let items = part.len().saturating_sub(overhead(part.len()));
+        Ok((items > 0).then_some((whole, part, items)))
+    }
+
+    /// Takes one extent, and a number for the run that it is for. `inputs` runs are merged. Whether
+    /// that was all.
+    pub(in crate::server) fn take(
+        &mut self,
+        holder: Holder,
+        inputs: usize,
+        run_blocks: u64,
+        cx: &mut Context<'_, '_>,
+    ) -> Result<bool, Stop> {
+        let room = CHANGE_MAX.saturating_sub(inputs + self.extents.len()) as u64;
+        let (whole, part, counted) = self.find(room, run_blocks, cx)?.ok_or(Error::NoSpace)?;
+        let mut taken = self.extents.clone();
+        let at = taken.partition_point(|other| other.start() < part.start());
+        taken.insert(at, part).expect("there is room");
+        {
+            let mut edits = cx.store.edits();
+            edits.take(whole, part);
+            if !holder.is_forgotten() {
+                edits.put(holder.list(), taken.as_bytes());
+            }
+            cx.store.make(&edits, cx.pins)?;
+        }
+        let trees = &mut cx.store.trees;
+        trees.cursor = part.end();
+        self.extents = taken;
+        self.grants.push((trees.next_run, part)).expect("as many as were taken");
+        trees.next_run = trees.next_run.next();
+        self.wanted = self.wanted.saturating_sub(counted);
+        Ok(self.wanted == 0 || room == 1)
+    }
+}
+
+/// What of these grants isn't part of a run that was made.
+pub(in crate::server) fn unused(
+    grants: &[(RunId, Extent)],
+    outputs: &[Run],
+) -> impl Iterator<Item = Extent> {
+    grants.iter().filter_map(|(run, extent)| {
+        let output = outputs.iter().find(|output| output.id() == *run);
+        let used = output.map_or(0, |output| output.entry.blocks());
+        let rest = Extent::new(extent.start().plus(used), extent.len().checked_sub(used)?);
+        (!rest.is_empty()).then_some(rest)
+    })
+}
+
+/// Ends a merge in one plan: makes its change, frees what is left, and its list is no more.
+pub(in crate::server) fn end_merge(
+    change: &Change<'_>,
+    holder: Holder,
+    left: &[Extent],
+    cx: &mut Context<'_, '_>,
+) -> Result<(), Stop> {
+    let commit = cx.commit();
+    if !left.is_sorted_by(|a, b| a.end() <= b.start()) {
+        // Two runs of the manifest stand in one place.
+        let blkno = cx.store.trees.manifest.root().node.blkno();
+        return Err(Error::Corrupt { blkno, what: Corruption::Mismatch }.into());
+    }
+    let mut edits = cx.store.edits();
+    edits.change(change);
+    if !holder.is_forgotten() {
+        edits.delete(holder.list());
+    }
+    let freed = edits.free(left);
+    cx.store.make(&edits, cx.pins)?;
+    if cx.store.kept.has_any(commit, change.remove.iter().map(Run::id)) {
+        cx.store.kept.note(&freed, left);
+    }
+    Ok(())
+}
+
+/// Frees what a client has for this compaction, of which nothing has come. Whether it had anything.
+pub(in crate::server) fn give_back(
+    client: ClientId,
+    place: u8,
+    cx: &mut Context<'_, '_>,
+) -> Result<bool, Halt> {
+    let key = loan_key(client, place);
+    let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
+    let mark = cx.pins.mark();
+    let Some(value) = trees.loans.lookup(key.as_bytes(), cache, cx.pins)? else { return Ok(false) };
+    let lent = copy_list(value, trees)?;
+    cx.pins.drop_to(mark);
+    let nothing = Change { remove: &[], add: &[] };
+    end_merge(&nothing, Holder::Client(client, place), &lent, cx)?;
+    Ok(true)
+}
+
+/// The most blocks that index and filter take of a run of this length.
+fn overhead(blocks: u64) -> u64 {
+    2 + blocks / 24
+}
+
+/// The length of a run that has room for this many blocks of items.
+fn with_overhead(items: u64) -> u64 {
+    (items + 2 + (items + 2) / 22).max(RUN_BLOCKS_MIN)
+}

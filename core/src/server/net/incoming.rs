@@ -1,0 +1,346 @@
+//! What comes in over connections: greetings, requests and answers, and what each begins.
+//!
+//! # Invariants
+//!
+//! * Nothing is taken from a client unless the voter says that the server may act.
+//! * What is about what is in memory is answered at once. What reads or changes the trees becomes a
+//!   request in the [table](crate::server::request::table), which [runs](crate::server::request::execute) in its turn.
+//! * A message is taken off its session when it is clear what becomes of it: a mount sends it again
+//!   to the next server, unless it was answered.
+//!
+//! What this module deliberately doesn't know: what a request does.
+
+use crate::format::wire::greeting::{Greeting, Role};
+use crate::format::wire::message::{
+    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer,
+};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::format::{ClientId, Seq};
+use crate::mutant::{Mutant, is_active};
+use crate::net::{Incoming, ServerSessionsEvent, SessionId, Ticket};
+use crate::server::Server;
+use crate::server::clients::members::{Member, Standing};
+use crate::server::events::ServerEvent;
+use crate::server::locks::cluster_locks::{Breach, parse_held};
+use crate::server::request::table::{Stage, Work};
+use crate::server::trace::WorkStep;
+use crate::trace::TraceEvent;
+use heapless::Vec;
+use outrider_hal::{Instant, StreamId};
+
+impl Server<'_> {
+    /// Takes in what has come, as far as it may.
+    pub(in crate::server) fn step_sessions(&mut self, now: Instant) {
+        self.sessions.step(now);
+        if self.serving().is_some() && !self.voter.may_act(now) {
+            return;
+        }
+        while let Some(event) = self.sessions.poll_event() {
+            match event {
+                ServerSessionsEvent::Greeted(stream, greeting) => {
+                    self.on_greeted(now, stream, &greeting);
+                }
+                ServerSessionsEvent::Message(session) => self.on_message(now, session),
+                ServerSessionsEvent::Up(session) => {
+                    if let Some(client) = self.sessions.client(session) {
+                        self.events.push(ServerEvent::Up(client));
+                    }
+                }
+                ServerSessionsEvent::Down(session, end) => {
+                    if let Some(client) = self.sessions.client(session) {
+                        self.events.push(ServerEvent::Down(client, end));
+                    }
+                }
+            }
+        }
+        while let Some(stream) = self.knocks.poll_answer(|writes| self.voter.has_written(writes)) {
+            self.sessions.answer_knock(now, stream);
+        }
+        let mounts = self.connected() + self.knocking(now);
+        self.voter.mounts_reaching(u32::try_from(mounts).unwrap_or(u32::MAX));
+    }
+
+    fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
+        match greeting.role {
+            Role::Mount | Role::Status if self.serving().is_none() => {
+                self.sessions.refuse(now, stream, ErrorCode::NotLeader);
+            }
+            Role::Mount => {
+                if let Err(error) = self.greet(now, stream, greeting) {
+                    self.counters.refused += 1;
+                    self.sessions.refuse(now, stream, error);
+                }
+            }
+            Role::Knock => {
+                self.counters.knocks += 1;
+                if self.knocks.hear(now, greeting.nonce, greeting.term) {
+                    self.voter.watch_closely(now);
+                }
+                match self.serving() {
+                    None => self.sessions.answer_knock(now, stream),
+                    Some(_) => {
+                        if !self.knocks.wait(stream, self.voter.write_again()) {
+                            self.sessions.refuse(now, stream, ErrorCode::Busy);
+                        }
+                    }
+                }
+            }
+            Role::Status => {
+                // If there is no room, the guest was told.
+                let _ = self.sessions.admit_guest(now, stream);
+            }
+        }
+    }
+
+    /// A mount wants to be served: one that is known is, a new one is recorded first.
+    fn greet(
+        &mut self,
+        now: Instant,
+        stream: StreamId,
+        greeting: &Greeting,
+    ) -> Result<(), ErrorCode> {
+        // A later leader has welcomed it: what is recorded of it now isn't known here.
+        if self.serving().is_none_or(|term| greeting.term > term) {
+            return Err(ErrorCode::Stale);
+        }
+        let is_it = |known: &&Member| match greeting.client {
+            Some(client) => known.client == client,
+            None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
+        };
+        let known = self.office.members.all().iter().find(is_it).copied();
+        let Some(Member { client, nonce, standing, .. }) = known else {
+            return match greeting.client {
+                // Its farewell was carried out, and the answer lost.
+                Some(client) if greeting.farewell => {
+                    let _ = self.sessions.admit(now, stream, client);
+                    Ok(())
+                }
+                Some(_) => Err(ErrorCode::Evicted),
+                None => self.begin_greeting(stream, greeting),
+            };
+        };
+        if nonce != greeting.nonce {
+            return Err(ErrorCode::Invalid);
+        }
+        match standing {
+            Standing::Greeting | Standing::Leaving | Standing::Evicting => Err(ErrorCode::Busy),
+            Standing::Evicted if greeting.farewell => {
+                // It has stopped, and says so: the proof that its quarantine waits for.
+                let _ = self.sessions.admit(now, stream, client);
+                Ok(())
+            }
+            Standing::Evicted => Err(ErrorCode::Evicted),
+            Standing::Mounted => {
+                self.admit(now, stream, client);
+                Ok(())
+            }
+        }
+    }
+
+    /// Begins to record a new client, unless that is under way.
+    fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
+        let is_pending = self.office.table.slots.iter().any(|slot| {
+            slot.stage != Stage::Free
+                && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
+        });
+        if is_pending {
+            return Err(ErrorCode::Busy);
+        }
+        let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
+        let work = Work::Greet { stream, nonce, machine, client };
+        self.office.table.begin(work, client).map(drop)
+    }
+
+    /// Takes the message at the head of a session.
+    fn on_message(&mut self, now: Instant, session: SessionId) {
+        let client = self.sessions.client(session).unwrap_or(ClientId(0));
+        let known = self.office.members.find(client).copied();
+        let is_mounted = known.is_some_and(|known| known.standing == Standing::Mounted);
+        let Some(incoming) = self.sessions.head(session) else { return };
+        let Incoming::Request(request) = incoming else {
+            return self.on_answer(now, session, client);
+        };
+        let kind = request.kind();
+        self.trace.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
+        let answer = match request {
+            ClientRequest::Transaction(_)
+            | ClientRequest::Loan(_)
+            | ClientRequest::LockAsk(_)
+            | ClientRequest::Orphans(_)
+            | ClientRequest::FileLocks(_)
+            | ClientRequest::CompactReady(_)
+            | ClientRequest::Compacted(_)
+                if !is_mounted =>
+            {
+                Outcome::Failed(ErrorCode::Evicted, None)
+            }
+            // These become requests.
+            ClientRequest::Transaction(request) => {
+                let (work, number) = (Work::Transaction { seq_next: Seq(0) }, request.number);
+                return self.begin_request(now, session, work, number);
+            }
+            ClientRequest::Loan(request) => {
+                let number = request.number;
+                return self.begin_request(now, session, Work::Loan, number);
+            }
+            ClientRequest::Compacted(_) => {
+                return self.begin_request(now, session, Work::Compacted { failed: None }, 0);
+            }
+            ClientRequest::CompactReady(ready) => {
+                let work = Work::CompactReady { at_once: ready.at_once };
+                return self.begin_request(now, session, work, 0);
+            }
+            ClientRequest::Farewell if known.is_some() => {
+                return self.begin_request(now, session, Work::Farewell, 0);
+            }
+            // These are answered when they can be.
+            ClientRequest::LockAsk(record) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                if self.on_lock_ask(now, session, ticket, client, &record) == Err(Breach) {
+                    self.begin_eviction(client);
+                }
+                return;
+            }
+            ClientRequest::FileLocks(asked) => {
+                let asked = Vec::from_slice(asked.records()).expect("as many as fit");
+                let Some(ticket) = self.take(now, session) else { return };
+                if self.on_file_locks(session, ticket, client, &asked) == Err(Breach) {
+                    self.begin_eviction(client);
+                }
+                return;
+            }
+            ClientRequest::Orphans(inos) => {
+                let inos = Vec::from_slice(inos.records()).expect("as many as fit");
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_orphans(session, ticket, &inos);
+            }
+            ClientRequest::Pin(request) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_pin(now, session, ticket, &request);
+            }
+            ClientRequest::Fence(gone) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_fence_word(session, ticket, &gone);
+            }
+            ClientRequest::Clients(from) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.report_clients(now, session, ticket, from);
+            }
+            ClientRequest::Cards(from) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.report_cards(now, session, ticket, from);
+            }
+            ClientRequest::Waits(skip) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.report_waits(now, session, ticket, skip);
+            }
+            ClientRequest::Holders(asked) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.report_holders(session, ticket, &asked);
+            }
+            // And these at once.
+            ClientRequest::Introduce(card) => {
+                self.office.cards.keep(now, client, &card, &self.office.members);
+                Outcome::Done(ServerAnswer::Introduce)
+            }
+            ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
+            ClientRequest::Root => Outcome::Done(self.root_now(known)),
+            ClientRequest::Statfs => Outcome::Done(self.statfs()),
+            ClientRequest::Status => Outcome::Done(self.status(now)),
+        };
+        self.answer_head(now, session, &answer);
+    }
+
+    /// Takes the message at the head of a session off it. It is answered in this term or never.
+    fn take(&mut self, now: Instant, session: SessionId) -> Option<Ticket> {
+        let ticket = self.sessions.take(now, session)?;
+        self.sessions.recorded(session, ticket);
+        Some(ticket)
+    }
+
+    /// Answers the message at the head of a session, of which nothing is to be done.
+    fn answer_head(
+        &mut self,
+        now: Instant,
+        session: SessionId,
+        answer: &Outcome<ServerAnswer<'_>>,
+    ) {
+        let Some(ticket) = self.sessions.take(now, session) else { return };
+        // The session is there: its message was just taken.
+        let _ = self.sessions.answer(session, ticket, answer);
+    }
+
+    /// The message at the head of a session, to which its client has given this number, becomes a
+    /// request.
+    fn begin_request(&mut self, now: Instant, session: SessionId, work: Work, number: u64) {
+        let client = self.sessions.client(session).unwrap_or(ClientId(0));
+        let leaves = matches!(work, Work::Farewell);
+        let compacts_nothing = leaves || matches!(work, Work::CompactReady { .. });
+        let index = match self.office.table.begin(work, client) {
+            Ok(index) => index,
+            Err(error) => {
+                return self.answer_head(now, session, &Outcome::Failed(error, None));
+            }
+        };
+        let slot = &mut self.office.table.slots[index];
+        if let Some(Incoming::Request(request)) = self.sessions.head(session) {
+            let mut emitter = Emitter::new(slot.payload);
+            request.emit(&mut emitter);
+            (slot.payload_len, slot.number) = (emitter.used(), number);
+        }
+        let Some(ticket) = self.sessions.take(now, session) else { return };
+        // It is sent again to the next server, so it need not be to this one.
+        self.sessions.recorded(session, ticket);
+        slot.asked = Some((session, ticket));
+        self.trace_work(now, index, WorkStep::Queued);
+        if compacts_nothing {
+            self.forget_compactions(client);
+        }
+        if let Some(member) = self.office.members.find(client).filter(|_| leaves) {
+            member.standing = Standing::Leaving;
+        }
+    }
+
+    fn root_now(&self, asking: Option<Member>) -> ServerAnswer<'static> {
+        ServerAnswer::Root(RootNow {
+            root: self.office.course.root,
+            seq_stable: self.office.course.stable,
+            seq_open: asking.map_or(Seq(0), |member| member.seq),
+        })
+    }
+
+    /// Takes a client's answer at the head of a session.
+    fn on_answer(&mut self, now: Instant, session: SessionId, client: ClientId) {
+        let Some(Incoming::Answer(name, outcome)) = self.sessions.head(session) else { return };
+        let (error, held) = (outcome.error(), parse_held(&outcome));
+        let (mut used, mut returned) = (None, 0);
+        match outcome {
+            Outcome::Done(ClientAnswer::InUse(inos)) => used = Some(inos),
+            Outcome::Done(ClientAnswer::Recall(blocks)) => returned = blocks,
+            Outcome::Done(_) | Outcome::Failed(..) => {}
+        }
+        let Some(ticket) = self.take(now, session) else { return };
+        let kept = match ticket.kind() {
+            Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
+            Kind::LockTell | Kind::FileLockTell if error.is_some() => Err(Breach),
+            Kind::InUse => {
+                self.on_in_use(session, name, used);
+                Ok(())
+            }
+            Kind::Compact => {
+                self.on_compact_answer(now, client, name, error);
+                Ok(())
+            }
+            Kind::Recall => {
+                self.on_recalled(now, client, returned);
+                Ok(())
+            }
+            Kind::LockTell | Kind::FileLockTell => Ok(()),
+            // A server asks nothing else.
+            _ => Err(Breach),
+        };
+        if kept == Err(Breach) {
+            self.begin_eviction(client);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Blocks that mounts were lent and don't need, asked back when others need them.
+//!
+//! ```text
+//!              asked           it has some          they are back
+//!   Unknown ---------> Asked -------------> Coming ---------------> Unknown
+//!      ^                 | it has none
+//!      |  lent blocks    v
+//!      +--------------- None
+//! ```
+//!
+//! Mounts borrow ahead, so on a full volume what is left may be with those who write nothing. A
+//! loan that finds nothing to lend therefore doesn't end at once: all other mounts are asked, and
+//! it waits for what they give back.
+//!
+//! # Invariants
+//!
+//! * It waits only for what is on its way: an answer, blocks that were announced, extents that are
+//!   being entered into the free trees, or a compaction. It waits at most [`Timer::Recall`], or
+//!   [`RECLAIM_MAX`] if a request on the mount waits for it.
+//! * A mount that had nothing is not asked again before it was lent blocks, or a moment has passed,
+//!   in which it may have deleted something. So on a volume that is really full hardly anybody
+//!   waits, and nothing goes round.
+//! * What is known of mounts dies with the term. They are asked again by the next server, and what
+//!   they were asked before does no harm.
+//!
+//! What this module deliberately doesn't know: what a mount needs.
+
+use super::loan::{LoanState, Short};
+use super::table::{Stage, Work};
+use crate::block::Chaos;
+use crate::format::ClientId;
+use crate::format::records::Pool;
+use crate::format::wire::message::{LoanPurpose, ServerRequest};
+use crate::server::Server;
+use crate::server::clients::members::{Spare, Standing};
+use crate::server::compaction::reclaim::Pressure;
+use crate::server::timers::Timer;
+use crate::store::reserves::data_floor;
+use core::time::Duration;
+use outrider_hal::Instant;
+
+/// How long a loan waits for compactions.
+const RECLAIM_MAX: Duration = Duration::from_secs(5);
+
+/// Whether the volume lacks space for a loan that a request on the mount waits for.
+fn is_awaited(loan: &LoanState) -> bool {
+    loan.lacks.is_some() && !matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Prefetch)
+}
+
+/// How badly compaction is needed for a loan.
+fn pressure(loan: &LoanState) -> Option<Pressure> {
+    let deletes = matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Delete);
+    loan.lacks.map(|pool| match pool == Pool::Runs && deletes {
+        true => Pressure::Urgent,
+        false => Pressure::Mild,
+    })
+}
+
+impl Server<'_> {
+    /// A loan has found nothing to lend. It goes on when there is more, or when there is nothing to
+    /// wait for.
+    pub(in crate::server) fn on_short(&mut self, now: Instant, index: usize) {
+        let slot = &self.office.table.slots[index];
+        let (client, short) = (slot.client, slot.loan.short);
+        let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
+        self.recall(now, client);
+        self.give_up_readers(now);
+        if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
+            self.press(pressure);
+        }
+        if self.office.course.returned > self.office.course.confirmed {
+            self.timers.start(now, Timer::Gather);
+        }
+        let wait = if is_awaited { RECLAIM_MAX } else { self.timers.lasts(Timer::Recall) };
+        let until = short.map_or(now.plus(wait), |short| short.until);
+        let free = self.store.trees.free.free_blocks();
+        let is_last = now >= until || !self.is_space_coming(now, is_awaited);
+        let loan = &mut self.office.table.slots[index].loan;
+        (loan.short, loan.is_last) = (Some(Short { until, free }), is_last);
+        self.office.table.ready(index);
+    }
+
+    /// Whether this is a loan that is to find nothing at first, for a test.
+    pub(in crate::server) fn is_made_short(&mut self, index: usize) -> bool {
+        let slot = &self.office.table.slots[index];
+        let is_new = matches!(slot.work, Work::Loan) && slot.loan.short.is_none();
+        is_new && self.chaos.as_mut().is_some_and(Chaos::strikes)
+    }
+
+    /// Whether a loan waits for blocks.
+    pub(in crate::server) fn is_short(&self, now: Instant, loan: &LoanState) -> bool {
+        let Some(short) = loan.short.filter(|_| !loan.is_last) else { return false };
+        let has_more = self.store.trees.free.free_blocks() > short.free;
+        !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
+    }
+
+    /// Has garbage compacted now.
+    fn press(&mut self, pressure: Pressure) {
+        let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
+        self.office.planner.reclaim.press(pressure, seq);
+    }
+
+    /// Asks all mounts but this one for what they don't need.
+    fn recall(&mut self, now: Instant, but: ClientId) {
+        let until = self.timers.after(now, Timer::Recall);
+        for member in self.office.members.all_mut() {
+            if member.client != but
+                && member.standing == Standing::Mounted
+                && member.spare.is_unknown(now)
+                && let Some(session) = self.sessions.find(member.client)
+                && self.sessions.request(session, &ServerRequest::Recall).is_ok()
+            {
+                member.spare = Spare::Asked(until);
+                self.counters.recalls += 1;
+            }
+        }
+    }
+
+    /// A mount has answered that so many blocks come back.
+    pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
+        let until = self.timers.after(now, Timer::Recall);
+        if let Some(member) = self.office.members.find(client) {
+            member.spare = match blocks {
+                0 => Spare::None(until),
+                _ => Spare::Coming(until),
+            };
+        }
+    }
+
+    /// A loan was carried out: the mount may have blocks to spare again, and may have given some
+    /// back.
+    pub(in crate::server) fn on_lent(&mut self, index: usize) {
+        let slot = &self.office.table.slots[index];
+        let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
+        let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
+        let (client, commit) = (slot.client, slot.loan.commit);
+        if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
+            self.office.planner.reclaim.relieve();
+            if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
+                // Compaction refills the reserve while deletes use it.
+                self.press(Pressure::Mild);
+            }
+        }
+        let Some(member) = self.office.members.find(client) else { return };
+        if matches!(member.spare, Spare::Coming(_)) {
+            self.office.course.returned = commit;
+            member.spare = Spare::Unknown;
+        } else if has_more && matches!(member.spare, Spare::None(_)) {
+            member.spare = Spare::Unknown;
+        }
+    }
+
+    /// Whether there may soon be more to lend.
+    fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
+        let planner = &self.office.planner;
+        let is_compacting = planner.reclaim.patience().is_some()
+            || planner.is_at_work()
+            || !self.office.merger.inputs().is_empty();
+        let entering = &self.office.course.entering;
+        let is_entering =
+            (!entering.is_over || entering.is_cut) && !self.store.trees.freed.is_empty();
+        let waits = |client| {
+            self.office.table.slots.iter().any(|slot| {
+                slot.client == client && slot.stage != Stage::Free && slot.loan.short.is_some()
+            })
+        };
+        is_entering
+            || (awaits_compaction && is_compacting)
+            || self.office.course.returned > self.office.course.confirmed
+            || self.office.members.all().iter().any(|member| match member.spare {
+                Spare::Asked(until) => now < until,
+                // Who waits for blocks gives none back meanwhile.
+                Spare::Coming(until) => now < until && !waits(member.client),
+                Spare::Unknown | Spare::None(_) => false,
+            })
+    }
+
+    /// When a loan has waited long enough.
+    pub(in crate::server) fn recalls_until(&self) -> Option<Instant> {
+        if self.office.table.held() == 0 {
+            return None;
+        }
+        let held = self.office.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
+        held.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
+    }
+}

@@ -1,0 +1,6 @@
+//! Clients of a running leader and of a running mount, for the admin commands.
+
+pub(crate) mod connection;
+pub(crate) mod leader_status;
+pub(crate) mod pin;
+pub(crate) mod virtual_xattr;

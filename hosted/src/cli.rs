@@ -1,0 +1,207 @@
+//! The commands, as they are typed.
+//!
+//! What this module deliberately doesn't know: how a volume is made or checked, which the core
+//! does.
+
+mod changes;
+mod check;
+mod counters;
+mod df;
+mod fenced;
+mod findings;
+mod ino_path;
+mod locks;
+mod log_level;
+mod log_options;
+mod man_pages;
+mod metrics;
+pub(crate) mod mkfs;
+mod mount;
+pub(crate) mod output;
+pub(crate) mod print;
+mod probe;
+mod progress;
+mod remount;
+pub(crate) mod server;
+mod size;
+mod stat;
+mod status;
+#[cfg(test)]
+mod tests;
+mod tune;
+mod umount;
+mod walk_inodes;
+mod watchdog;
+
+use clap::{Parser, Subcommand};
+use outrider_core::error::Corruption;
+use std::path::PathBuf;
+
+/// Status of a command line that isn't understood.
+pub(crate) const USAGE: u8 = 2;
+/// The same for `check`, as fsck(8) has it.
+pub(crate) const FSCK_USAGE: u8 = 16;
+
+/// A cluster file system on one shared block device.
+#[derive(Debug, Parser)]
+#[command(name = "outrider", version, max_term_width = 100, subcommand_required = true)]
+pub(crate) struct Program {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    Mkfs(mkfs::Options),
+    Print(print::Options),
+    Probe(probe::Options),
+    Check(check::Options),
+    Tune(tune::Options),
+    Server(server::Options),
+    Mount(mount::Options),
+    Umount(umount::Options),
+    Fenced(fenced::Options),
+    Status(status::Options),
+    Df(df::Options),
+    Stat(stat::StatOptions),
+    Statfs(stat::StatfsOptions),
+    Counters(counters::Options),
+    Locks(locks::Options),
+    LogLevel(log_level::Options),
+    Metrics(metrics::Options),
+    WalkInodes(walk_inodes::Options),
+    Changes(changes::Options),
+    InoPath(ino_path::Options),
+    #[command(hide = true)]
+    Witness(watchdog::Options),
+    Completions(man_pages::CompletionsOptions),
+    Man(man_pages::ManOptions),
+}
+
+impl Command {
+    /// What they are called.
+    pub(crate) const NAMES: [&str; 22] = [
+        "mkfs",
+        "print",
+        "probe",
+        "check",
+        "tune",
+        "server",
+        "mount",
+        "umount",
+        "fenced",
+        "status",
+        "df",
+        "stat",
+        "statfs",
+        "counters",
+        "locks",
+        "log-level",
+        "metrics",
+        "walk-inodes",
+        "changes",
+        "ino-path",
+        "completions",
+        "man",
+    ];
+}
+
+/// Why a command ended.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    /// The status of the process.
+    pub(crate) status: u8,
+    /// One line for people, with what to do.
+    pub(crate) what: String,
+}
+
+impl Failure {
+    /// With the usual status.
+    pub(crate) fn new(what: impl Into<String>) -> Failure {
+        Failure { status: 1, what: what.into() }
+    }
+}
+
+impl Command {
+    /// The device that it is told, if it takes one.
+    fn device(&mut self) -> Option<&mut PathBuf> {
+        match self {
+            Command::Mkfs(options) => Some(&mut options.device),
+            Command::Print(options) => Some(&mut options.device),
+            Command::Probe(options) => options.device.as_mut(),
+            Command::Check(options) => Some(&mut options.device),
+            Command::Tune(options) => Some(&mut options.device),
+            Command::Server(options) => Some(&mut options.device),
+            Command::Mount(options) => Some(&mut options.device),
+            Command::Fenced(options) => Some(&mut options.path),
+            Command::Status(options) => Some(&mut options.path),
+            Command::Df(options) => Some(&mut options.path),
+            Command::LogLevel(options) => Some(&mut options.path),
+            Command::Metrics(options) => Some(&mut options.path),
+            Command::Umount(_)
+            | Command::Stat(_)
+            | Command::Statfs(_)
+            | Command::Counters(_)
+            | Command::Locks(_)
+            | Command::WalkInodes(_)
+            | Command::Changes(_)
+            | Command::InoPath(_)
+            | Command::Witness(_)
+            | Command::Completions(_)
+            | Command::Man(_) => None,
+        }
+    }
+}
+
+/// Carries out a command; its status.
+pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
+    let is_check = matches!(program.command, Command::Check(_));
+    if let Some(device) = program.command.device() {
+        *device = crate::volume::tag::resolve(device).map_err(|failure| match is_check {
+            true => Failure { status: check::OPERATION, ..failure },
+            false => failure,
+        })?;
+    }
+    match program.command {
+        Command::Mkfs(options) => mkfs::run(&options).map(|()| 0),
+        Command::Print(options) => print::run(&options).map(|()| 0),
+        Command::Probe(options) => probe::run(&options).map(|()| 0),
+        Command::Check(options) => check::run(&options),
+        Command::Tune(options) => tune::run(&options).map(|()| 0),
+        Command::Server(options) => server::run(&options),
+        Command::Mount(options) => mount::run(&options),
+        Command::Umount(options) => umount::run(&options).map(|()| 0),
+        Command::Fenced(options) => fenced::run(&options).map(|()| 0),
+        Command::Status(options) => status::run(&options),
+        Command::Df(options) => df::run(&options).map(|()| 0),
+        Command::Stat(options) => stat::stat(&options).map(|()| 0),
+        Command::Statfs(options) => stat::statfs(&options).map(|()| 0),
+        Command::Counters(options) => counters::run(&options).map(|()| 0),
+        Command::Locks(options) => locks::run(&options).map(|()| 0),
+        Command::LogLevel(options) => log_level::run(&options).map(|()| 0),
+        Command::Metrics(options) => metrics::run(&options).map(|()| 0),
+        Command::WalkInodes(options) => walk_inodes::run(&options).map(|()| 0),
+        Command::Changes(options) => changes::run(&options).map(|()| 0),
+        Command::InoPath(options) => ino_path::run(&options).map(|()| 0),
+        Command::Witness(options) => watchdog::run(&options).map(|()| 0),
+        Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
+        Command::Man(options) => man_pages::man(&options).map(|()| 0),
+    }
+}
+
+/// The name of a check that failed, in reports: stable.
+pub(crate) const fn corruption(what: Corruption) -> &'static str {
+    match what {
+        Corruption::Checksum => "checksum",
+        Corruption::Kind => "kind",
+        Corruption::Volume => "volume",
+        Corruption::Misdirected => "misdirected",
+        Corruption::Stale => "stale",
+        Corruption::Bounds => "bounds",
+        Corruption::Order => "order",
+        Corruption::Level => "level",
+        Corruption::Reserved => "reserved",
+        Corruption::Value => "value",
+        Corruption::Mismatch => "mismatch",
+    }
+}

@@ -1,0 +1,79 @@
+//! `outrider df`: how full a volume is, as a mount or the leader says.
+//!
+//! What this module deliberately doesn't know: what is kept back, and for what.
+
+use super::{Failure, output, size};
+use crate::admin::connection::{self, Asking, Target};
+use crate::volume::device::{Image, system};
+use clap::Args;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_hosted::platform::memory::Passing;
+use outrider_hosted::sys::escape::plain;
+use serde_json::json;
+use std::path::PathBuf;
+
+/// Show how full a volume is.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// A path in a mount, or the block device or file of a volume that is served.
+    pub(super) path: PathBuf,
+}
+
+pub(crate) fn run(options: &Options) -> Result<(), Failure> {
+    let target = Target::find(&options.path)?;
+    let space = match &target.mounted {
+        Some(path) => {
+            let found = rustix::fs::statvfs(path);
+            let found = found.map_err(|error| system(path, "ask", &error.into()))?;
+            let scale = |blocks: u64| {
+                u64::try_from(u128::from(blocks) * u128::from(found.f_frsize) / BLOCK_BYTES as u128)
+                    .unwrap_or(u64::MAX)
+            };
+            (scale(found.f_blocks), scale(found.f_bfree))
+        }
+        None => served(&target)?,
+    };
+    let (blocks, free) = space;
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
+    let (all, used) = (bytes(blocks), bytes(blocks.saturating_sub(free)));
+    if options.json {
+        let value = json!({
+            "device": target.device.display().to_string(),
+            "mounted": target.mounted.map(|path| path.display().to_string()),
+            "bytes": all,
+            "bytes_used": used,
+            "bytes_free": all.saturating_sub(used),
+        });
+        return output::show(&value, true);
+    }
+    let line = format!(
+        "{}: {} of {} used, {} free\n",
+        plain(target.device.display()),
+        size::show(used),
+        size::show(all),
+        size::show(all.saturating_sub(used)),
+    );
+    output::put(line.as_bytes())
+}
+
+/// Blocks of a volume and those that are free, as its leader says.
+fn served(target: &Target) -> Result<(u64, u64), Failure> {
+    let image = Image::open(&target.device)?;
+    let volume = image.volume()?;
+    let name = image.name();
+    let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
+        Failure::new(format!("no server listens for {name}; start one with outrider server"))
+    })?;
+    let mut memory = Passing::default();
+    let asked = connection::prove(&image, &volume, &leader)
+        .and_then(|leader| Asking::connect(&mut memory, &volume, &leader))
+        .and_then(|mut asking| asking.space());
+    let space = asked.map_err(|why| {
+        let at = leader.endpoint;
+        Failure::new(format!("the leader of {name} at {at} can't be asked: {why}"))
+    })?;
+    Ok((space.blocks, space.blocks_free))
+}

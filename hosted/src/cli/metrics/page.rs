@@ -1,0 +1,113 @@
+//! The metrics page, in Prometheus' text format 0.0.4.
+
+use crate::cli::mkfs::show_uuid;
+use outrider_core::format::super_block::Super;
+use outrider_hosted::mount::range_end;
+use outrider_hosted::sys::escape::plain;
+use prometheus::proto::{
+    Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
+};
+use prometheus::{Encoder, TextEncoder};
+use std::time::Duration;
+
+/// Labels, and a value.
+pub(super) type Sample<'a> = (&'a [(&'a str, &'a str)], f64);
+
+/// Families of metrics, all of one volume.
+pub(super) struct Page {
+    /// Which volume it is.
+    volume: [(&'static str, String); 2],
+    families: Vec<MetricFamily>,
+}
+
+impl Page {
+    pub(super) fn new(volume: &Super) -> Page {
+        let uuid = show_uuid(&volume.fields().uuid);
+        let label = plain(volume.label());
+        Page { volume: [("label", label), ("uuid", uuid)], families: Vec::new() }
+    }
+
+    fn metric(&self, labels: &[(&str, &str)]) -> Metric {
+        let volume = self.volume.iter().map(|(name, value)| (*name, &value[..]));
+        let all = labels.iter().copied().chain(volume);
+        let pair = |(name, value): (&str, &str)| {
+            let mut pair = LabelPair::default();
+            pair.set_name(name.to_owned());
+            pair.set_value(value.to_owned());
+            pair
+        };
+        Metric::from_label(all.map(pair).collect())
+    }
+
+    fn add(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
+        if metrics.is_empty() {
+            return;
+        }
+        let mut family = MetricFamily::default();
+        family.set_name(name.to_owned());
+        family.set_help(help.to_owned());
+        family.set_field_type(kind);
+        family.set_metric(metrics);
+        self.families.push(family);
+    }
+
+    /// What goes up and down.
+    pub(super) fn gauge(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
+        let metric = |(labels, value): &Sample<'_>| {
+            let mut gauge = Gauge::default();
+            gauge.set_value(*value);
+            let mut metric = self.metric(labels);
+            metric.set_gauge(gauge);
+            metric
+        };
+        let metrics = samples.iter().map(metric).collect();
+        self.add(name, help, MetricType::GAUGE, metrics);
+    }
+
+    /// What only grows, but for a new beginning.
+    pub(super) fn counter(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
+        let metric = |(labels, value): &Sample<'_>| {
+            let mut counter = Counter::default();
+            counter.set_value(*value);
+            let mut metric = self.metric(labels);
+            metric.set_counter(counter);
+            metric
+        };
+        let metrics = samples.iter().map(metric).collect();
+        self.add(name, help, MetricType::COUNTER, metrics);
+    }
+
+    /// How long operations took: the sum in nanoseconds, and how many were in each range.
+    pub(super) fn operations<'a>(&mut self, took: impl Iterator<Item = (&'a str, u64, Vec<u64>)>) {
+        let metric = |(operation, sum_ns, counts): (&str, u64, Vec<u64>)| {
+            let (mut buckets, mut count) = (Vec::new(), 0);
+            for (range, here) in counts.into_iter().enumerate() {
+                count += here;
+                // The encoder adds the last bucket, `+Inf`, from the sample count.
+                let Some(end) = range_end(range) else { continue };
+                let mut bucket = Bucket::default();
+                bucket.set_cumulative_count(count);
+                bucket.set_upper_bound(end.as_secs_f64());
+                buckets.push(bucket);
+            }
+            let mut histogram = Histogram::default();
+            histogram.set_sample_count(count);
+            histogram.set_sample_sum(Duration::from_nanos(sum_ns).as_secs_f64());
+            histogram.set_bucket(buckets);
+            let mut metric = self.metric(&[("operation", operation)]);
+            metric.set_histogram(histogram);
+            metric
+        };
+        let metrics = took.map(metric).collect();
+        let help = "How long operations took, from the kernel's request to the answer";
+        self.add("outrider_mount_operation_seconds", help, MetricType::HISTOGRAM, metrics);
+    }
+
+    /// The text.
+    pub(super) fn text(&self) -> Vec<u8> {
+        let mut text = Vec::new();
+        let encoded = TextEncoder::new().encode(&self.families, &mut text);
+        encoded.expect("families with names and metrics, into memory");
+        text
+    }
+}

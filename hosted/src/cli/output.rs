@@ -1,0 +1,115 @@
+//! Reports: one value, shown as JSON or as indented text.
+//!
+//! # Invariants
+//!
+//! * Both are made from the same value, so neither says what the other doesn't.
+//! * What is put out is text, whatever names are in it.
+//! * A reader that goes away early ends the program quietly.
+
+use super::Failure;
+use outrider_hosted::sys::escape::{plain, plain_lines};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde_json::Value;
+use std::fmt::Write as _;
+use std::io::{ErrorKind, Write as _};
+
+/// Writes lines to standard output.
+pub(crate) fn put(lines: &[u8]) -> Result<(), Failure> {
+    put_verbatim(plain_lines(&String::from_utf8_lossy(lines)).as_bytes())
+}
+
+/// Waits for so long, and says whether somebody still reads standard output.
+pub(crate) fn is_read_after(pause: &Timespec) -> bool {
+    let out = std::io::stdout();
+    !matches!(poll(&mut [PollFd::new(&out, PollFlags::empty())], Some(pause)), Ok(1..))
+}
+
+/// Writes to standard output what a program is to read, or a terminal to obey.
+pub(crate) fn put_verbatim(bytes: &[u8]) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(Failure::new(format!("cannot write to standard output: {error}")))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Shows a report.
+pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
+    let mut text = String::new();
+    if json {
+        let _ = writeln!(text, "{report:#}");
+    } else {
+        write_value(&mut text, report, 0);
+    }
+    put(text.as_bytes())
+}
+
+/// Rows, their cells below each other.
+pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let width = |at: usize| rows.iter().filter_map(|row| Some(row.get(at)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns).filter_map(width).collect();
+    for row in rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+}
+
+/// The first row of a table.
+pub(crate) fn heading<const CELLS: usize>(cells: [&str; CELLS]) -> Vec<String> {
+    cells.map(str::to_owned).to_vec()
+}
+
+/// A value in a line, without braces where there is no need for them.
+fn inline(value: &Value) -> String {
+    match value {
+        Value::String(string) => plain(string),
+        Value::Null => "-".to_owned(),
+        Value::Object(fields) => {
+            let show = |(name, value): (&String, &Value)| format!("{name} {}", inline(value));
+            fields.iter().map(show).collect::<Vec<_>>().join(", ")
+        }
+        Value::Array(values) => values.iter().map(inline).collect::<Vec<_>>().join(" "),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+    }
+}
+
+fn is_flat(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values().all(|value| !value.is_object() && is_flat(value)),
+        Value::Array(values) => values.iter().all(|value| !value.is_object() && !value.is_array()),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
+    }
+}
+
+fn write_value(text: &mut String, value: &Value, depth: usize) {
+    let indent = "  ".repeat(depth);
+    match value {
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                let listed = value.is_object() || (value.is_array() && !is_flat(value));
+                if listed {
+                    let _ = writeln!(text, "{indent}{name}:");
+                    write_value(text, value, depth + 1);
+                } else {
+                    let _ = writeln!(text, "{indent}{name}: {}", inline(value));
+                }
+            }
+        }
+        Value::Array(values) => {
+            for value in values {
+                if is_flat(value) {
+                    let _ = writeln!(text, "{indent}{}", inline(value));
+                } else {
+                    let _ = writeln!(text, "{indent}-");
+                    write_value(text, value, depth + 1);
+                }
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+            let _ = writeln!(text, "{indent}{}", inline(value));
+        }
+    }
+}

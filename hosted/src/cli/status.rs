@@ -1,0 +1,244 @@
+//! `outrider status`: how a volume is, and what to do if something is wrong.
+//!
+//! # Invariants
+//!
+//! * It waits for no mount longer than for a moment: one that hangs is when people ask.
+//! * Text, JSON and the status of the process come from one picture.
+
+mod local_mounts;
+pub(super) mod names;
+mod servers;
+mod show;
+mod verdict;
+
+use super::print::Volume;
+use super::server::IoLifetime;
+use super::{Failure, output};
+use crate::admin::connection::{self, Target};
+use crate::admin::leader_status::Answer;
+use crate::volume::device::Image;
+use crate::volume::journals::{self, Journal};
+use clap::Args;
+use names::{Names, plain};
+use outrider_core::format::key::Key;
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
+use outrider_core::quorum::Leader;
+use outrider_hosted::sys::host::{self, show_id};
+use rustix::event::Timespec;
+use serde_json::{Value, json};
+use servers::Standing;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use verdict::{Picture, judge, unserved};
+
+/// The status of a volume without a leader that answers.
+const LEADERLESS: u8 = 3;
+/// How often it is looked again.
+const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
+/// Has a terminal begin at its top again.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// Show how a volume is: the first line says what is wrong and what to do, or that all is well.
+/// Then who serves it, who has mounted it, and who waits for whom.
+///
+/// Exits with 0 if the leader answers, and with 3 if nobody leads or the leader doesn't answer.
+/// With --brief: 0 if the volume is healthy, 1 if something needs a look, 2 if its files can't be
+/// used.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// Print what is wrong, and nothing else, and say it by the exit status: for monitoring.
+    #[arg(long, conflicts_with = "json")]
+    brief: bool,
+    /// Look again every two seconds, until it is interrupted.
+    #[arg(long)]
+    watch: bool,
+    /// A path in a mount, or the block device (its path, LABEL=... or UUID=...) or file.
+    pub(super) path: PathBuf,
+}
+
+pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    if !options.watch {
+        return look(options, "");
+    }
+    let before = if std::io::IsTerminal::is_terminal(&std::io::stdout()) { CLEAR } else { "" };
+    loop {
+        let status = look(options, before)?;
+        // Ends with whoever reads it.
+        if !output::is_read_after(&WATCH) {
+            return Ok(status);
+        }
+    }
+}
+
+/// Looks, and tells. What is printed begins with this.
+fn look(options: &Options, before: &str) -> Result<u8, Failure> {
+    let target = Target::find(&options.path)?;
+    target.check_served()?;
+    let image = Image::open(&target.device)?;
+    let found = image.volume()?;
+    let leader = connection::leader(&image, &found)?;
+    let answer = match &leader {
+        Some(leader) => connection::prove(&image, &found, leader)
+            .and_then(|leader| Answer::ask(&found, &leader)),
+        None => Err("no server listens".to_owned()),
+    };
+    let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
+    let voters = servers::watch(&image, &found, leads)?;
+    let host = host::machine(&found).ok().map(|machine| machine.host);
+    let device = target.device.display().to_string();
+    let has_ended = |leader: &Leader| {
+        voters.iter().any(|voter| {
+            voter.slot.number() == leader.term.slot() && voter.standing != Standing::Runs
+        })
+    };
+    let why = match (&answer, &leader) {
+        (Err(_), _) if let Err(given) = image.volume_to_use() => given.what,
+        (Err(why), Some(leader)) if !has_ended(leader) => {
+            format!("the server at {} doesn't answer: {why}", leader.endpoint)
+        }
+        (Err(_), leader) => unserved(&device, &voters, leader.is_some()),
+        (Ok(_), _) => String::new(),
+    };
+    let picture = Picture {
+        device: &device,
+        leader: answer.as_ref().map_err(|_| &why[..]),
+        voters: &voters,
+        mounts_here: &local_mounts::ask(&target.device),
+        slowest_read: image.slowest_read(),
+        names: Names {
+            here: host.into_iter().chain(host::earlier_name(&found)).collect(),
+            cards: answer.as_ref().map_or(Vec::new(), |answer| answer.cards.clone()),
+        },
+        clock_ms: host::clock_ms(),
+    };
+    let verdict = judge(&picture);
+    let status = if answer.is_ok() { 0 } else { LEADERLESS };
+    let volume = Volume { image, found };
+    // A busy leader may write over what is read, and then there is another root.
+    let read = || journals::read(&volume, &volume.newest()?);
+    let journals = read().or_else(|_| read()).unwrap_or_default();
+    if !options.json {
+        let text = match options.brief {
+            true => show::headline(&verdict),
+            false => {
+                let mounted = target.mounted.as_deref();
+                show::page(&found, mounted, leader.as_ref(), &picture, &verdict, &journals)
+            }
+        };
+        output::put_verbatim(before.as_bytes())?;
+        output::put(text.as_bytes())?;
+        return Ok(if options.brief { verdict.state.severity() } else { status });
+    }
+    let lifetime = IoLifetime::of(&target.device, &found);
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let running = voters.iter().filter(|voter| voter.standing == Standing::Runs);
+    let value = json!({
+        "state": verdict.state.name(),
+        "reasons": verdict.reasons,
+        "device": device,
+        "mounted": target.mounted.map(|path| path.display().to_string()),
+        "leader": leader.as_ref().map(|leader| shown(leader, answer.as_ref().ok(), &picture.names)),
+        "trouble": answer.as_ref().err(),
+        "voters": volume.quorum()?,
+        "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
+        "slots_here": slots_here(&target.device, &found)?,
+        "journals": journals.iter().map(Journal::summary).collect::<Value>(),
+        "io_lifetime_ms": ms(lifetime.longest()),
+        "device_holds_ms": lifetime.device.map(ms),
+    });
+    output::show(&value, true)?;
+    Ok(status)
+}
+
+/// The slots whose servers run on this host as processes, those of mounts included.
+fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
+    let configured = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
+    let held = host::slots_held(device, volume, configured);
+    let held = held.map_err(|error| Failure::new(format!("cannot list sockets: {error}")))?;
+    Ok(held.into_iter().map(Slot::number).collect())
+}
+
+/// A mount, and what it is waited for.
+fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
+    let card = names.card(record);
+    let standing = match ClientStanding::parse(record.standing) {
+        Some(ClientStanding::Greeting) => "greeting",
+        Some(ClientStanding::Mounted) => "mounted",
+        Some(ClientStanding::Leaving) => "leaving",
+        Some(ClientStanding::Evicting) => "evicting",
+        Some(ClientStanding::Evicted) | None => "evicted",
+    };
+    let awaited = "farewell, reboot of its host, fence, or outrider fenced";
+    json!({
+        "client": record.client.get(),
+        "standing": standing,
+        "connected": record.is_connected(),
+        "recovering": record.flags & ClientStatusRecord::RECOVERING != 0,
+        "evicted_in_ms": (record.awaited_ms.get() > 0).then_some(record.awaited_ms.get()),
+        "blocks_quarantined": record.blocks_quarantined.get(),
+        "locked_ms": record.locked_ms.get(),
+        "fences_failed": record.fences_failed.get(),
+        "proof_awaited": record.is_out().then_some(awaited),
+        "host": show_id(record.host_id),
+        "boot": show_id(record.boot_id),
+        "host_name": card.map(|card| plain(card.host())),
+        "mounted_at": card.map(|card| plain(card.at())),
+        "clock_ms": card.map(|card| card.clock_ms.get()).filter(|clock| *clock > 0),
+    })
+}
+
+/// Who waits for whom.
+fn show_wait(record: &LockWaitRecord) -> Value {
+    let mode = |mode| match mode {
+        1 => "read",
+        2 => "write",
+        3 => "write-only",
+        _ => "nothing",
+    };
+    let holder = Some(record.holder.get()).filter(|holder| *holder > 0);
+    json!({
+        "client": record.waiter.get(),
+        "wants": mode(record.wanted),
+        "lock": Key::from(record.name).to_string(),
+        "waits_ms": record.waits_ms.get(),
+        "holder": holder,
+        "holds": holder.map(|_| mode(record.held)),
+        "holder_evicted": record.flags & LockWaitRecord::GHOST != 0,
+    })
+}
+
+/// The leader, and what it says, if it does.
+fn shown(leader: &Leader, answer: Option<&Answer>, names: &Names) -> Value {
+    let mut value = json!({
+        "term": leader.term.to_string(),
+        "endpoint": leader.endpoint.to_string(),
+        "answers": answer.is_some(),
+    });
+    if let Some(Answer { status, space, clients, waits, .. }) = answer {
+        let more = json!({
+            "term": status.term.to_string(),
+            "commit": status.commit.0,
+            "leading_ms": status.leading_ms,
+            "clients": status.clients,
+            "clients_connected": status.clients_connected,
+            "clients_recovering": status.clients_recovering,
+            "clients_quarantined": status.clients_quarantined,
+            "locks": status.locks,
+            "lock_waiters": status.lock_waiters,
+            "blocks_quarantined": status.blocks_quarantined,
+            "blocks": space.blocks,
+            "blocks_free": space.blocks_free,
+            "mounts": clients.iter().map(|client| show_client(client, names)).collect::<Vec<_>>(),
+            "waits": waits.iter().map(show_wait).collect::<Vec<_>>(),
+        });
+        if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
+            value.extend(more);
+        }
+    }
+    value
+}

@@ -1,0 +1,169 @@
+//! The status of a volume as people read it: the verdict, then who serves it, who has mounted it,
+//! and who waits for whom.
+//!
+//! What this module deliberately doesn't know: how any of it is found out.
+
+use super::super::size;
+use super::local_mounts::{Answers, Here};
+use super::names::{Names, plain, span};
+use super::servers::Standing;
+use super::verdict::{Picture, State, Verdict};
+use crate::admin::leader_status::Answer;
+use crate::cli::output::{heading, table};
+use crate::volume::journals::Journal;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::key::Key;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::message::{ClientStanding, LockWaitRecord};
+use outrider_core::quorum::Leader;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+/// Waits that are shown.
+const WAITS_SHOWN: usize = 10;
+
+/// The verdict in a line: what else is wrong follows below it.
+pub(super) fn headline(verdict: &Verdict) -> String {
+    let mut text = String::new();
+    for (at, reason) in verdict.reasons.iter().enumerate() {
+        let reason = plain(reason.as_bytes());
+        let _ = match at {
+            0 => writeln!(text, "{}: {reason}", verdict.state.name()),
+            _ => writeln!(text, "also: {reason}"),
+        };
+    }
+    text
+}
+
+/// All of it.
+pub(super) fn page(
+    volume: &Super,
+    mounted: Option<&Path>,
+    leader: Option<&Leader>,
+    picture: &Picture<'_>,
+    verdict: &Verdict,
+    journals: &[Journal],
+) -> String {
+    let mut text = headline(verdict);
+    let label = match volume.label() {
+        "" => String::new(),
+        label => format!(", LABEL={label}"),
+    };
+    let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
+    let title = format!("{}{label}{mounted}", picture.device);
+    let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
+
+    let answer = picture.leader.ok();
+    let mut rows = vec![heading(["SERVER", "ADDRESS", "STATE"])];
+    for voter in picture.voters {
+        let leads = leader.filter(|leader| leader.term.slot() == voter.slot.number());
+        let state = match (answer, leads, voter.standing) {
+            (Some(answer), Some(_), _) => {
+                let time = span(Duration::from_millis(answer.status.leading_ms));
+                format!("leads, for {time}")
+            }
+            (.., Standing::New) => "has never run".to_owned(),
+            (.., Standing::Stopped) => "stopped".to_owned(),
+            (.., Standing::Runs) => "stands by".to_owned(),
+            (.., Standing::Silent) => "has ended".to_owned(),
+            (.., Standing::Damaged) => "its block is damaged".to_owned(),
+        };
+        rows.push(vec![voter.slot.number().to_string(), voter.at.to_string(), state]);
+    }
+    table(&mut text, &rows);
+    if let Some(answer) = answer {
+        mounts(&mut text, answer, &picture.names);
+        waits(&mut text, answer);
+    }
+    self::journals(&mut text, journals, picture);
+    file_locks(&mut text, picture.mounts_here);
+    if verdict.state == State::Down && answer.is_none() {
+        text.push_str("\nWho has mounted it is known to the server that leads.\n");
+    }
+    text
+}
+
+fn mounts(text: &mut String, answer: &Answer, names: &Names) {
+    if answer.clients.is_empty() {
+        return;
+    }
+    let mut rows = vec![heading(["MOUNT", "HOST", "AT", "STATE"])];
+    for client in &answer.clients {
+        let left = span(Duration::from_millis(client.awaited_ms.get().into()));
+        let is_up = client.is_connected();
+        let state = match ClientStanding::parse(client.standing) {
+            Some(ClientStanding::Greeting) => "comes".to_owned(),
+            Some(ClientStanding::Mounted) if is_up => "works".to_owned(),
+            Some(ClientStanding::Mounted) => format!("silent, cut off in {left}"),
+            Some(ClientStanding::Leaving) => "leaves".to_owned(),
+            Some(ClientStanding::Evicting | ClientStanding::Evicted) | None => "cut off".to_owned(),
+        };
+        let at = names.card(client).map_or(String::new(), |card| plain(card.at()));
+        rows.push(vec![client.client.to_string(), names.host(client), at, state]);
+    }
+    text.push('\n');
+    table(text, &rows);
+}
+
+fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
+    if journals.is_empty() {
+        return;
+    }
+    let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
+    let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNSENT"])];
+    for journal in journals {
+        let card = picture.names.cards.iter().find(|card| card.client.get() == journal.client.0);
+        let clock_ms = card.map_or(picture.clock_ms, |card| card.clock_ms.get());
+        let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
+        rows.push(vec![
+            format!("mount {}", journal.client),
+            bytes(journal.blocks.len()),
+            bytes(journal.blocks_filled()),
+            age.map_or("-".to_owned(), |age| span(Duration::from_millis(age))),
+        ]);
+    }
+    text.push('\n');
+    table(text, &rows);
+}
+
+/// What programs lock by flock and fcntl, at the mounts of this host where they do.
+fn file_locks(text: &mut String, mounts: &[Here]) {
+    let mut rows = vec![heading(["FILE LOCKS AT", "HELD", "AWAITED"])];
+    for Here { at, answers } in mounts {
+        if let Answers::Well { held, awaited } = answers
+            && held + awaited > 0
+        {
+            let at = plain(at.as_os_str().as_encoded_bytes());
+            rows.push(vec![at, held.to_string(), awaited.to_string()]);
+        }
+    }
+    if rows.len() > 1 {
+        text.push('\n');
+        table(text, &rows);
+    }
+}
+
+fn waits(text: &mut String, answer: &Answer) {
+    let mut waits: Vec<&LockWaitRecord> = answer.waits.iter().collect();
+    waits.sort_by_key(|wait| std::cmp::Reverse(wait.waits_ms.get()));
+    if waits.is_empty() {
+        return;
+    }
+    let mut rows = vec![heading(["WAITS", "FOR", "SINCE", "TO"])];
+    for wait in waits.iter().take(WAITS_SHOWN) {
+        let holder = match wait.holder.get() {
+            0 => "the server".to_owned(),
+            holder => format!("mount {holder}"),
+        };
+        let since = span(Duration::from_millis(wait.waits_ms.get().into()));
+        let what = if wait.wanted == 1 { "read" } else { "write" };
+        let lock = Key::from(wait.name);
+        rows.push(vec![format!("mount {}", wait.waiter), holder, since, format!("{what} {lock}")]);
+    }
+    text.push('\n');
+    table(text, &rows);
+    if let Some(more) = waits.len().checked_sub(WAITS_SHOWN).filter(|more| *more > 0) {
+        let _ = writeln!(text, "and {more} more");
+    }
+}

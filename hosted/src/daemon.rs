@@ -1,0 +1,11 @@
+//! The long-running processes: a mount, a server, and the watchdog beside each.
+
+pub(crate) mod embedded_server;
+pub(crate) mod exit_report;
+pub(crate) mod fence;
+pub(crate) mod metrics_http;
+pub(crate) mod shutdown;
+pub(crate) mod snapshot;
+pub(crate) mod superblock;
+pub(crate) mod syncfs;
+pub(crate) mod watchdog;

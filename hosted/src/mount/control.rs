@@ -1,0 +1,6 @@
+//! What a mount reports about itself through virtual extended attributes: status, counters,
+//! latencies and queries.
+
+pub(super) mod latency;
+pub(super) mod queries;
+pub(super) mod status;

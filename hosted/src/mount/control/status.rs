@@ -1,0 +1,379 @@
+//! What a mount tells of itself, as extended attributes of its root.
+//!
+//! What this module deliberately doesn't know: who reads it, and when.
+
+use super::latency::Latency;
+use outrider_core::client::mount::{Counters, MountState};
+use outrider_core::client::op::Op;
+use outrider_core::file_locks::{Family, FileLock, Kind};
+use outrider_core::format::key::IndexKind;
+use outrider_core::format::{ClientId, CommitNo, Seq};
+use outrider_core::lock::client::View;
+use outrider_core::lock::{Mode, Scope};
+use std::fmt::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+/// The attribute that holds counters: lines of a name, a blank and a number; only for user 0.
+pub const COUNTERS_XATTR: &str = "outrider.counters";
+/// The attribute that holds how long requests took: lines of an operation, the sum in nanoseconds
+/// and how many were in each [range](crate::mount::range_end); only for user 0.
+pub const LATENCIES_XATTR: &str = "outrider.latencies";
+/// The attribute that holds the process of the mount, which ends when the mount has left the
+/// volume.
+pub const PID_XATTR: &str = "outrider.pid";
+
+/// The attribute that says whether the mount is one of a snapshot, without a server: 1 or 0.
+pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";
+/// The attribute that says whether the mount's process refuses every change: 1 or 0.
+pub const READ_ONLY_XATTR: &str = "outrider.read_only";
+
+/// The attribute that says which volume it is and how far it has come: lines of a name, a blank and
+/// a value; only for user 0.
+pub const STATFS_XATTR: &str = "outrider.statfs";
+/// The attribute that lists locks, with the number of those to skip behind it: lines of kind,
+/// number, mode, the mode asked for, the mode that a revoke leaves, operations that read, that
+/// write and that only write, and those that wait; only for user 0.
+pub const LOCKS_XATTR: &str = "outrider.locks.";
+/// The attribute that lists the locks of files that programs of this host hold, with the number of
+/// those to skip behind it: lines of inode, call, kind, first byte, last byte or `-` for all that
+/// follow, and process; only for user 0.
+pub const FILE_LOCKS_XATTR: &str = "outrider.file_locks.";
+/// Bytes of the longest attribute that the kernel takes.
+const BYTES_MAX: usize = 65536;
+
+/// What a mount knows of its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Facts {
+    /// Which volume it is.
+    pub fsid: u64,
+    /// Its number among the clients, once it has one.
+    pub client: Option<ClientId>,
+    /// No change that is still to become durable bears this number, or an earlier one.
+    pub stable: Seq,
+    /// The newest root it has heard of.
+    pub root: CommitNo,
+    /// It refuses every change.
+    pub read_only: bool,
+}
+
+impl Facts {
+    /// The text of [`STATFS_XATTR`].
+    pub(in crate::mount) fn report(&self) -> String {
+        let Facts { fsid, client, stable, root, read_only: _ } = *self;
+        let client = client.map_or(0, |client| client.0);
+        let (stable, root) = (stable.0, root.0);
+        format!("fsid {fsid:016x}\nclient {client}\ncommitted_seq {stable}\nroot_commit {root}\n")
+    }
+}
+
+/// As many lines as fit into an attribute.
+fn fitting(lines: impl Iterator<Item = String>) -> String {
+    let mut text = String::new();
+    for line in lines {
+        if text.len() + line.len() > BYTES_MAX {
+            break;
+        }
+        text.push_str(&line);
+    }
+    text
+}
+
+/// The text of [`FILE_LOCKS_XATTR`].
+pub(in crate::mount) fn report_file_locks(locks: &[FileLock], skip: usize) -> String {
+    fitting(locks.iter().skip(skip).map(|lock| {
+        let (ino, pid, first) = (lock.file.ino.0, lock.pid, lock.span.first);
+        let call = match lock.file.family {
+            Family::Whole => "flock",
+            Family::Ranges => "fcntl",
+        };
+        let kind = match lock.kind {
+            Kind::Shared => "shared",
+            Kind::Exclusive => "exclusive",
+        };
+        match lock.span.last {
+            // What fcntl(2) can't count beyond is the end, wherever that is.
+            last if last >= i64::MAX as u64 => format!("{ino} {call} {kind} {first} - {pid}\n"),
+            last => format!("{ino} {call} {kind} {first} {last} {pid}\n"),
+        }
+    }))
+}
+
+/// The text of [`LOCKS_XATTR`].
+pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
+    fitting(locks.iter().skip(skip).map(|lock| {
+        let (kind, number) = match lock.name.scope() {
+            Scope::Group(ino) => ("inodes", ino.0),
+            Scope::Index(IndexKind::MetaSeq, number) => ("meta_seq", number),
+            Scope::Index(IndexKind::DataSeq, number) => ("data_seq", number),
+            Scope::Index(IndexKind::Orphan, number) => ("orphans", number),
+            Scope::Private(client) => ("private", client.0),
+            Scope::Rename => ("rename", 0),
+        };
+        let (mode, asked) = (mode_name(lock.mode), mode_name(lock.asked));
+        let revoke = lock.revoke.map_or("-", mode_name);
+        let ([read, write, write_only], waiters) = (lock.users, lock.waiters);
+        format!("{kind} {number} {mode} {asked} {revoke} {read} {write} {write_only} {waiters}\n")
+    }))
+}
+
+const fn mode_name(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Null => "null",
+        Mode::Read => "read",
+        Mode::Write => "write",
+        Mode::WriteOnly => "write-only",
+    }
+}
+
+/// What operations are called, in the order of [`index`]; last what is asked of file locks.
+const NAMES: [&str; 34] = [
+    "lookup",
+    "forget",
+    "getattr",
+    "setattr",
+    "access",
+    "readlink",
+    "symlink",
+    "mknod",
+    "mkdir",
+    "create",
+    "unlink",
+    "rmdir",
+    "rename",
+    "link",
+    "open",
+    "release",
+    "opendir",
+    "readdir",
+    "releasedir",
+    "read",
+    "write",
+    "flush",
+    "fsync",
+    "fallocate",
+    "lseek",
+    "getxattr",
+    "setxattr",
+    "listxattr",
+    "removexattr",
+    "statfs",
+    "query",
+    "find",
+    "tmpfile",
+    "lock",
+];
+
+const fn index(op: &Op) -> usize {
+    match op {
+        Op::Lookup { .. } => 0,
+        Op::Forget { .. } => 1,
+        Op::Getattr { .. } => 2,
+        Op::Setattr { .. } | Op::UpdateAtime { .. } => 3,
+        Op::Access { .. } => 4,
+        Op::Readlink { .. } => 5,
+        Op::Symlink { .. } => 6,
+        Op::Mknod { .. } => 7,
+        Op::Mkdir { .. } => 8,
+        Op::Create { .. } => 9,
+        Op::Unlink { .. } => 10,
+        Op::Rmdir { .. } => 11,
+        Op::Rename { .. } => 12,
+        Op::Link { .. } => 13,
+        Op::Open { .. } => 14,
+        Op::Release { .. } => 15,
+        Op::Opendir { .. } => 16,
+        Op::Readdir { .. } => 17,
+        Op::Releasedir { .. } => 18,
+        Op::Read { .. } | Op::ReadPages { .. } => 19,
+        Op::Write { .. } => 20,
+        Op::Flush { .. } => 21,
+        Op::Fsync { .. } => 22,
+        Op::Fallocate { .. } => 23,
+        Op::Lseek { .. } => 24,
+        Op::Getxattr { .. } => 25,
+        Op::Setxattr { .. } => 26,
+        Op::Listxattr { .. } => 27,
+        Op::Removexattr { .. } => 28,
+        Op::Statfs => 29,
+        Op::Query(_) => 30,
+        Op::Find { .. } => 31,
+        Op::Tmpfile { .. } => 32,
+    }
+}
+
+/// As what a request is counted, and when it has come.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct Counted {
+    index: usize,
+    came: Instant,
+}
+
+/// How many locks of files the programs of a mount hold, and how many they wait for.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct Locking {
+    pub(in crate::mount) held: usize,
+    pub(in crate::mount) awaited: usize,
+}
+
+/// What the kernel has asked for.
+#[derive(Debug)]
+pub(in crate::mount) struct Tally {
+    asked: [AtomicU64; NAMES.len()],
+    took: [Latency; NAMES.len()],
+    transfers: AtomicU64,
+    queued: AtomicU64,
+}
+
+impl Default for Tally {
+    fn default() -> Tally {
+        Tally {
+            asked: std::array::from_fn(|_| AtomicU64::default()),
+            took: std::array::from_fn(|_| Latency::default()),
+            transfers: AtomicU64::default(),
+            queued: AtomicU64::default(),
+        }
+    }
+}
+
+impl Tally {
+    /// A request has come.
+    pub(in crate::mount) fn note_request(&self, op: &Op) -> Counted {
+        self.note(index(op))
+    }
+
+    /// One about a lock of a file has come.
+    pub(in crate::mount) fn note_lock(&self) -> Counted {
+        self.note(NAMES.len() - 1)
+    }
+
+    fn note(&self, index: usize) -> Counted {
+        self.asked[index].fetch_add(1, Ordering::Relaxed);
+        Counted { index, came: Instant::now() }
+    }
+
+    /// It is answered.
+    pub(in crate::mount) fn note_answer(&self, counted: &Counted) {
+        self.took[counted.index].note(counted.came.elapsed());
+    }
+
+    pub(in crate::mount) fn note_transfer(&self) {
+        self.transfers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// A request found the core or the memory taken.
+    pub(in crate::mount) fn note_queued(&self) {
+        self.queued.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The text of [`LATENCIES_XATTR`].
+    pub(in crate::mount) fn report_latencies(&self) -> String {
+        let mut text = String::new();
+        for (name, took) in NAMES.iter().zip(&self.took) {
+            let (sum_ns, counts) = took.read();
+            if counts.iter().any(|count| *count > 0) {
+                let counts = counts.map(|count| count.to_string()).join(" ");
+                writeln!(text, "{name} {sum_ns} {counts}").expect("a string takes all");
+            }
+        }
+        text
+    }
+
+    /// The text of [`COUNTERS_XATTR`].
+    pub(in crate::mount) fn report(
+        &self,
+        state: MountState,
+        core: &Counters,
+        locks: Locking,
+    ) -> String {
+        let mut text = format!("state.{} 1\n", name(state));
+        let mut line = |group: &str, name: &str, value: u64| {
+            writeln!(text, "{group}.{name} {value}").expect("a string takes all");
+        };
+        for (name, asked) in NAMES.iter().zip(&self.asked) {
+            line("fuse", name, asked.load(Ordering::Relaxed));
+        }
+        line("file_locks", "held", locks.held as u64);
+        line("file_locks", "awaited", locks.awaited as u64);
+        line("sink", "transfers", self.transfers.load(Ordering::Relaxed));
+        line("sink", "queued", self.queued.load(Ordering::Relaxed));
+        let Counters {
+            requests,
+            runs,
+            greetings,
+            violations,
+            lock_messages,
+            file_lock_messages,
+            transactions,
+            loans,
+            roots,
+            statfs,
+            orphan_questions,
+            deleted,
+            transactions_durable,
+            revokes,
+            reads_failed,
+            flushes_failed,
+            items_lost,
+            compaction,
+            journal,
+        } = *core;
+        for (name, value) in [
+            ("greetings", greetings),
+            ("lock_messages", lock_messages),
+            ("file_lock_messages", file_lock_messages),
+            ("transactions", transactions),
+            ("loans", loans),
+            ("roots", roots),
+            ("statfs", statfs),
+            ("orphan_questions", orphan_questions),
+        ] {
+            line("sent", name, value);
+        }
+        for (name, value) in [
+            ("requests", requests),
+            ("runs", runs),
+            ("violations", violations),
+            ("deleted", deleted),
+            ("commits", transactions_durable),
+            ("revokes", revokes),
+            ("reads_failed", reads_failed),
+            ("flushes_failed", flushes_failed),
+            ("items_lost", items_lost),
+        ] {
+            line("mount", name, value);
+        }
+        for (name, value) in [
+            ("entries", journal.entries),
+            ("blocks", journal.blocks),
+            ("flushes", journal.flushes),
+            ("failures", journal.failures),
+        ] {
+            line("journal", name, value);
+        }
+        for (name, value) in [
+            ("begun", compaction.begun),
+            ("done", compaction.done),
+            ("failed", compaction.failed),
+            ("dropped", compaction.dropped),
+            ("refused", compaction.refused),
+            ("blocks", compaction.blocks),
+        ] {
+            line("compaction", name, value);
+        }
+        text
+    }
+}
+
+/// What a state is called in reports.
+pub(in crate::mount) const fn name(state: MountState) -> &'static str {
+    match state {
+        MountState::Joining => "joining",
+        MountState::Mounted => "mounted",
+        MountState::Suspended => "suspended",
+        MountState::Leaving => "leaving",
+        MountState::Left => "left",
+        MountState::Evicted => "evicted",
+        MountState::Refused => "refused",
+    }
+}

@@ -1,0 +1,191 @@
+//! The hand-over of requests to the core, and the queue for those that find no slot there.
+//!
+//! The core gives each user a share of its slots, so each user has a queue of its own here: the
+//! requests of a user who is at the limit delay no other user's.
+
+use super::{Answers, Core, CoreHandle, FrontEnd, Signal, locked};
+use crate::fuse::Buffer;
+use crate::mount::buffers::Piece;
+use outrider_core::client::mount::MountState;
+use outrider_core::client::op::{Lent, Op, OpError, Request, RequestId, WriteAt};
+use std::collections::BTreeMap;
+
+/// A request on its way to the core.
+pub(super) struct Waiting {
+    pub(super) id: RequestId,
+    pub(super) request: Request<Buffer>,
+}
+
+/// The priority of a request. The core keeps a slot for those that page invalidation waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// Only the core knows which truncations may have that slot, so each is offered.
+    Resizes,
+    WritesPages,
+    Other,
+}
+
+/// A position in the queue: rank, user, and order of arrival.
+type Place = (Rank, u32, u64);
+
+/// The requests that wait for a slot.
+#[derive(Default)]
+pub(super) struct Queue {
+    waiting: BTreeMap<Place, Waiting>,
+    places: BTreeMap<RequestId, Place>,
+    arrivals: u64,
+}
+
+impl Queue {
+    fn push(&mut self, waiting: Waiting) {
+        let rank = match &waiting.request.op {
+            Op::Setattr { set, .. } if set.size.is_some() => Rank::Resizes,
+            Op::Write { at: WriteAt::Mapped(_), .. } => Rank::WritesPages,
+            _ => Rank::Other,
+        };
+        self.arrivals += 1;
+        let place = (rank, waiting.request.caller.uid, self.arrivals);
+        self.places.insert(waiting.id, place);
+        self.waiting.insert(place, waiting);
+    }
+
+    /// Offers the requests of each user in order, up to the first that `offer` gives back.
+    fn offer(&mut self, mut offer: impl FnMut(Waiting) -> Option<Waiting>) {
+        let mut from = (Rank::Resizes, 0, 0);
+        while let Some((&place @ (rank, user, arrival), _)) = self.waiting.range(from..).next() {
+            let waiting = self.waiting.remove(&place).expect("it was just found");
+            let id = waiting.id;
+            from = (rank, user, arrival + 1);
+            match offer(waiting) {
+                None => _ = self.places.remove(&id),
+                Some(waiting) => {
+                    self.waiting.insert(place, waiting);
+                    if rank != Rank::Resizes {
+                        from = (rank, user, u64::MAX);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Removes a request; returns whether it was queued.
+    pub(super) fn remove(&mut self, id: RequestId) -> bool {
+        self.places.remove(&id).and_then(|place| self.waiting.remove(&place)).is_some()
+    }
+
+    /// Removes all requests but those that close a file, which the kernel never repeats.
+    pub(super) fn drain_unless_closing(&mut self) -> Vec<RequestId> {
+        let closes = |op: &Op| matches!(op, Op::Release { .. } | Op::Releasedir { .. });
+        let ending = self.waiting.values().filter(|waiting| !closes(&waiting.request.op));
+        let mut ids: Vec<RequestId> = ending.map(|waiting| waiting.id).collect();
+        ids.retain(|id| self.remove(*id));
+        ids
+    }
+}
+
+/// What became of a request that was handed to the core.
+#[expect(clippy::large_enum_variant, reason = "it is passed on at once, and never kept")]
+enum Submitted {
+    Taken,
+    /// It ends with this error; the memory it was lent.
+    Refused(RequestId, OpError, Option<Lent<Piece>>),
+    /// It must wait; the memory it was lent.
+    Full(Waiting, Option<Lent<Piece>>),
+}
+
+impl<H: CoreHandle> FrontEnd<H> {
+    /// Hands the queued requests to the core while it takes them, and then the new one.
+    pub(super) fn feed(&self, new: Option<Waiting>) -> Answers {
+        let mut answers = Answers::new();
+        let (mut refused, mut back) = (Vec::new(), Vec::new());
+        let mut offer = |waiting| match self.submit(waiting, &mut answers) {
+            Submitted::Taken => None,
+            Submitted::Refused(id, error, lent) => {
+                refused.push((id, error, lent));
+                None
+            }
+            Submitted::Full(waiting, lent) => {
+                self.tally.note_queued();
+                back.extend(lent);
+                Some(waiting)
+            }
+        };
+        let mut queue = locked(&self.queue);
+        if queue.waiting.is_empty() {
+            new.and_then(offer).into_iter().for_each(|waiting| queue.push(waiting));
+        } else {
+            new.into_iter().for_each(|waiting| queue.push(waiting));
+            queue.offer(&mut offer);
+        }
+        drop(queue);
+        back.into_iter().for_each(|lent| self.give(lent.buf));
+        for (id, error, lent) in refused {
+            self.finish(id, Err(error), lent);
+        }
+        answers
+    }
+
+    fn submit(&self, waiting: Waiting, answers: &mut Answers) -> Submitted {
+        let Waiting { id, request } = waiting;
+        if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Deadly) {
+            return Submitted::Refused(id, OpError::Interrupted, None);
+        }
+        let lent = self.lend(&request);
+        let Request { caller, now: time, op, lent: brought } = request;
+        let request = Request { caller, now: time, op, lent };
+        let ((refused, state), said) = self.ask(|core, now| {
+            let refused = core.submit(now, id, request).err();
+            (refused, core.state())
+        });
+        answers.extend(said);
+        let Some(Request { caller, now, op, lent }) = refused else { return Submitted::Taken };
+        match state {
+            MountState::Joining | MountState::Mounted | MountState::Suspended => {
+                let request = Request { caller, now, op, lent: brought };
+                Submitted::Full(Waiting { id, request }, lent)
+            }
+            MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
+                Submitted::Refused(id, OpError::Io, lent)
+            }
+        }
+    }
+
+    /// The buffer that the core gets with a request.
+    fn lend(&self, request: &Request<Buffer>) -> Option<Lent<Piece>> {
+        let Lent { buf, len } = request.lent.as_ref()?;
+        let piece = match request.op {
+            // The core never sees the data of files.
+            Op::Write { .. } => return None,
+            // Each listed entry counts as a lookup, so the list must fit what the kernel takes.
+            Op::Readdir { .. } => self.memory.lend_within(buf.len()),
+            _ => self.memory.lend(buf.len()),
+        };
+        piece[..*len].copy_from_slice(&buf[..*len]);
+        Some(Lent { buf: piece, len: *len })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Op, Queue, Request, RequestId, Waiting};
+    use outrider_core::client::op::Caller;
+    use outrider_core::format::item::Time;
+
+    #[test]
+    fn user_without_slots_does_not_block_other_users() {
+        let mut queue = Queue::default();
+        for (id, user) in [(1, 7), (2, 7), (3, 8), (4, 7), (5, 0), (6, 8)] {
+            let caller = Caller::new(user, 0, 0);
+            let request = Request { caller, now: Time::default(), op: Op::Statfs, lent: None };
+            queue.push(Waiting { id: RequestId(id), request });
+        }
+        let mut offered = Vec::new();
+        queue.offer(|waiting| {
+            offered.push(waiting.id.0);
+            (waiting.request.caller.uid == 7).then_some(waiting)
+        });
+        assert_eq!(offered, [5, 1, 3, 6]);
+        assert!(queue.remove(RequestId(2)) && !queue.remove(RequestId(3)));
+        assert_eq!(queue.drain_unless_closing(), [1, 4].map(RequestId));
+    }
+}

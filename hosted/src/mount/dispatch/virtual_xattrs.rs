@@ -1,0 +1,92 @@
+//! Answers what the core isn't asked: attributes by which a mount tells of itself.
+
+use super::{Core, CoreHandle, FrontEnd, What, locked};
+use crate::fuse::Buffer;
+use crate::mount::control::status::{
+    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, Locking, PID_XATTR,
+    READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR, report_file_locks, report_locks,
+};
+use crate::sys::mountinfo::READABLE;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::op::query::QUERY_BYTES_MAX;
+use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
+
+impl<H: CoreHandle> FrontEnd<H> {
+    /// What the mount tells of itself; nothing for all other requests.
+    pub(super) fn tell(&self, request: &Request<Buffer>) -> Option<Result<Vec<u8>, OpError>> {
+        let Op::Getxattr { ino: ROOT, name } = &request.op else { return None };
+        let name = std::str::from_utf8(name.bytes()).ok()?;
+        let name = name.strip_prefix(READABLE).unwrap_or(name);
+        if name == PID_XATTR {
+            return Some(Ok(std::process::id().to_string().into_bytes()));
+        }
+        if name == SNAPSHOT_XATTR {
+            // A server would have given it a number before anybody could ask.
+            let is_alone = self.core.with(|core, _| core.facts().client.is_none());
+            return Some(Ok(vec![if is_alone { b'1' } else { b'0' }]));
+        }
+        if name == READ_ONLY_XATTR {
+            let read_only = self.core.with(|core, _| core.facts().read_only);
+            return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
+        }
+        let skip = |list| name.strip_prefix(list)?.parse().ok();
+        let (locks, file_locks) = (skip(LOCKS_XATTR), skip(FILE_LOCKS_XATTR));
+        let known = [COUNTERS_XATTR, LATENCIES_XATTR, STATFS_XATTR].contains(&name);
+        if !known && locks.or(file_locks).is_none() {
+            return None;
+        }
+        if request.caller.uid != 0 {
+            return Some(Err(OpError::NoData));
+        }
+        let text = if let Some(skip) = locks {
+            report_locks(&self.core.with(|core, _| core.locks()), skip)
+        } else if let Some(skip) = file_locks {
+            report_file_locks(&self.core.with(|core, _| core.file_locks()), skip)
+        } else if name == LATENCIES_XATTR {
+            self.latencies()
+        } else if name == STATFS_XATTR {
+            self.core.with(|core, _| core.facts()).report()
+        } else {
+            self.counters()
+        };
+        Some(Ok(text.into_bytes()))
+    }
+
+    /// The text of [`COUNTERS_XATTR`].
+    pub fn counters(&self) -> String {
+        let (state, counters) = self.core.with(|core, _| (core.state(), core.counters()));
+        let held = self.core.with(|core, _| core.file_locks().len());
+        let awaited =
+            locked(&self.pending).values().filter(|it| matches!(it.what, What::Lock)).count();
+        self.tally.report(state, &counters, Locking { held, awaited })
+    }
+
+    /// The text of [`LATENCIES_XATTR`].
+    pub fn latencies(&self) -> String {
+        self.tally.report_latencies()
+    }
+
+    pub(super) fn answer_told(
+        &self,
+        id: RequestId,
+        told: Result<Vec<u8>, OpError>,
+        room: Option<usize>,
+    ) {
+        let Some(replies) = self.replies.get() else { return };
+        let _ = match (told, room) {
+            (Err(error), _) => replies.reply(id, Err(error), &[]),
+            (Ok(text), None) => replies.reply(id, Ok(Reply::Size(text.len() as u32)), &[]),
+            (Ok(text), Some(room)) if text.len() > room => {
+                replies.reply(id, Err(OpError::Range), &[])
+            }
+            (Ok(text), Some(_)) => replies.reply(id, Ok(Reply::Bytes), &text),
+        };
+    }
+
+    /// How long an answer to a question may be: it isn't the same the next time.
+    pub(super) fn answer_size(&self, id: RequestId) {
+        if let Some(replies) = self.replies.get() {
+            let _ = replies.reply(id, Ok(Reply::Size(QUERY_BYTES_MAX as u32)), &[]);
+        }
+    }
+}

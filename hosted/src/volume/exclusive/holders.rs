@@ -1,0 +1,269 @@
+//! Who uses a device or a file on this host, in words.
+//!
+//! # Invariants
+//!
+//! * It ends at once: nothing is asked that could hang. Of the files that processes have open only
+//!   names are read, and below /dev the numbers that the kernel knows: anything may be mounted in
+//!   /dev/shm.
+//!
+//! What this module deliberately doesn't know: whether that is a reason to refuse something.
+
+use super::acquire::number;
+use outrider_hosted::sys::mountinfo::mounts;
+use outrider_hosted::sys::procfs::Process;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Those that are named; the others are counted.
+const NAMED: usize = 3;
+
+/// What the system tells of those who use block devices.
+pub(crate) struct System {
+    /// Where sysfs is.
+    pub(crate) sys: PathBuf,
+    /// Where proc is.
+    pub(crate) proc: PathBuf,
+}
+
+impl Default for System {
+    fn default() -> System {
+        System { sys: "/sys".into(), proc: "/proc".into() }
+    }
+}
+
+/// What processes of this program are called here, with their command behind it.
+const OURS: &str = "outrider ";
+
+/// All that use it, as far as the system tells this user.
+fn all(path: &Path) -> Vec<String> {
+    let system = System::default();
+    let mut users = number(path).map_or_else(Vec::new, |device| system.of_device(device));
+    users.extend(system.processes(path));
+    users
+}
+
+/// Whether anything else than this program uses it.
+pub(crate) fn has_strangers(path: &Path) -> bool {
+    all(path).iter().any(|user| !user.starts_with(OURS))
+}
+
+/// Whether processes of mounts use it.
+pub(crate) fn has_mount(path: &Path) -> bool {
+    let mount = format!("{OURS}mount ");
+    System::default().processes(path).iter().any(|user| user.starts_with(&mount))
+}
+
+/// Processes of mounts that use it and are stopped, as by SIGSTOP.
+pub(crate) fn stopped_mounts(path: &Path) -> Vec<u32> {
+    let (system, mount) = (System::default(), format!("{OURS}mount"));
+    let users = system.users(path).into_iter();
+    users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
+}
+
+/// Who uses it: "A, B and 2 more".
+pub(crate) fn users(path: &Path) -> Option<String> {
+    let mut users = all(path);
+    let more = users.len().saturating_sub(NAMED);
+    users.truncate(NAMED);
+    let last = match more {
+        0 => users.pop()?,
+        more => format!("{more} more"),
+    };
+    match users.is_empty() {
+        true => Some(last),
+        false => Some(format!("{} and {last}", users.join(", "))),
+    }
+}
+
+impl System {
+    /// The multipath device that this one is a path of.
+    pub(crate) fn multipath(&self, device: u64) -> Option<PathBuf> {
+        let maps = self.layers(device).into_iter();
+        let mut maps =
+            maps.filter(|map| self.dm(map, "uuid").is_some_and(|id| id.starts_with("mpath-")));
+        maps.find_map(|map| Some(Path::new("/dev/mapper").join(self.dm(&map, "name")?)))
+    }
+
+    /// Whether nobody can write to it.
+    pub(crate) fn is_read_only(&self, device: u64) -> bool {
+        text(&self.block(device).join("ro")).is_some_and(|ro| ro != "0")
+    }
+
+    /// What the kernel itself uses it for.
+    fn of_device(&self, device: u64) -> Vec<String> {
+        let numbers = self.with_partitions(device);
+        let mounted = mounts().unwrap_or_default().into_iter();
+        let mounted = mounted.filter(|mount| numbers.contains(&mount.device));
+        let mut users: Vec<String> = mounted
+            .map(|mount| format!("the {} file system at {}", mount.kind, mount.path.display()))
+            .collect();
+        users.extend(self.layers(device).into_iter().map(|layer| match self.dm(&layer, "name") {
+            Some(name) => format!("/dev/mapper/{name}"),
+            None => format!("/dev/{layer}"),
+        }));
+        users
+    }
+
+    fn block(&self, device: u64) -> PathBuf {
+        self.sys.join("dev/block").join(shown(device))
+    }
+
+    /// `major:minor` of the device, and of its partitions.
+    fn with_partitions(&self, device: u64) -> Vec<String> {
+        let mut numbers = vec![shown(device)];
+        let parts = fs::read_dir(self.block(device)).into_iter().flatten().flatten();
+        let parts = parts.map(|entry| entry.path()).filter(|part| part.join("partition").exists());
+        numbers.extend(parts.filter_map(|part| text(&part.join("dev"))));
+        numbers
+    }
+
+    /// Devices that are made of this one: RAID, LVM, multipath, encryption.
+    fn layers(&self, device: u64) -> Vec<String> {
+        let holders = fs::read_dir(self.block(device).join("holders")).into_iter().flatten();
+        holders.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    }
+
+    /// What the device mapper says of a device of its own.
+    fn dm(&self, layer: &str, what: &str) -> Option<String> {
+        text(&self.sys.join("block").join(layer).join("dm").join(what))
+    }
+
+    /// Other processes that have it open, in words.
+    fn processes(&self, path: &Path) -> Vec<String> {
+        let users = self.users(path).into_iter();
+        users.map(|id| format!("{} (process {id})", self.command(id))).collect()
+    }
+
+    /// Whether a process is stopped by a signal or a debugger.
+    fn is_stopped(&self, id: u32) -> bool {
+        matches!(Process::at(self.proc.join(id.to_string())).state(), Some('T' | 't'))
+    }
+
+    /// Other processes that have it open.
+    fn users(&self, path: &Path) -> Vec<u32> {
+        let Ok(path) = path.canonicalize() else { return Vec::new() };
+        let device = number(&path);
+        let is_it = |descriptor: &Path| {
+            fs::read_link(descriptor).is_ok_and(|name| match device {
+                None => name == path,
+                // Another name may have the same number.
+                Some(_) => name.starts_with("/dev") && known_number(descriptor) == device,
+            })
+        };
+        // This process may have another id in this procfs than in its own pid namespace.
+        let own = fs::read_link(self.proc.join("self")).ok();
+        let own = own.and_then(|own| own.to_str()?.parse::<u32>().ok());
+        let others = Process::all(&self.proc).filter(|(id, _)| Some(*id) != own);
+        let users = others.filter(|(_, process)| process.open_files().any(|link| is_it(&link)));
+        users.map(|(id, _)| id).collect()
+    }
+
+    /// What a process is called; of this program with the command. A process can call itself
+    /// anything, lines of its own included.
+    fn command(&self, id: u32) -> String {
+        let line = fs::read(self.proc.join(format!("{id}/cmdline"))).unwrap_or_default();
+        let mut words = line.split(|byte| *byte == 0).map(String::from_utf8_lossy);
+        let name = match (words.next(), words.next()) {
+            (Some(program), Some(command))
+                if Path::new(&*program).file_name() == Some(OsStr::new("outrider")) =>
+            {
+                format!("{OURS}{command}")
+            }
+            _ => text(&self.proc.join(format!("{id}/comm"))).unwrap_or_default(),
+        };
+        name.chars().take(40).map(|c| if c.is_control() { '?' } else { c }).collect()
+    }
+}
+
+/// The number of the block device that a descriptor in /proc leads to. Asks no file system.
+fn known_number(descriptor: &Path) -> Option<u64> {
+    let known = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    let is_block = FileType::from_raw_mode(known.stx_mode.into()) == FileType::BlockDevice;
+    is_block.then(|| makedev(known.stx_rdev_major, known.stx_rdev_minor))
+}
+
+fn shown(device: u64) -> String {
+    format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device))
+}
+
+fn text(path: &Path) -> Option<String> {
+    fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::System;
+    use std::fs;
+    use std::os::unix::fs::symlink;
+    use std::path::{Path, PathBuf};
+
+    /// A system with these files and what they say.
+    fn system(root: &Path, files: &[(&str, &str)]) -> System {
+        for (name, says) in files {
+            let file = root.join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, says).unwrap();
+        }
+        System { sys: root.join("sys"), proc: root.join("proc") }
+    }
+
+    #[test]
+    fn devices_that_are_made_of_others_are_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = system(
+            dir.path(),
+            &[
+                ("sys/dev/block/300:16/holders/dm-3", ""),
+                ("sys/dev/block/300:16/sdb1/partition", "1\n"),
+                ("sys/dev/block/300:16/sdb1/dev", "300:17\n"),
+                ("sys/block/dm-3/dm/name", "mpatha\n"),
+                ("sys/block/dm-3/dm/uuid", "mpath-3600a\n"),
+                ("sys/dev/block/300:32/holders/md0", ""),
+                ("sys/dev/block/300:48/holders/dm-4", ""),
+                ("sys/block/dm-4/dm/name", "vg-data\n"),
+                ("sys/block/dm-4/dm/uuid", "LVM-x\n"),
+            ],
+        );
+        let device = |minor| rustix::fs::makedev(300, minor);
+        assert_eq!(system.multipath(device(16)), Some(PathBuf::from("/dev/mapper/mpatha")));
+        assert_eq!(system.with_partitions(device(16)), ["300:16", "300:17"]);
+        assert_eq!(system.of_device(device(32)), ["/dev/md0"]);
+        assert_eq!(system.of_device(device(48)), ["/dev/mapper/vg-data"]);
+        for minor in [32, 48, 64] {
+            assert_eq!(system.multipath(device(minor)), None);
+        }
+        assert!(system.of_device(device(64)).is_empty());
+    }
+
+    #[test]
+    fn processes_are_named_as_they_were_started() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = system(
+            dir.path(),
+            &[
+                ("volume", ""),
+                ("proc/7/comm", "exe\n"),
+                ("proc/7/stat", "7 (exe) R) T 1 7 7 0 -1\n"),
+                ("proc/7/cmdline", "/usr/bin/outrider\0mount\0--background\0"),
+                ("proc/8/comm", "qe\nmu\n"),
+                ("proc/8/stat", "8 (qe) T) S 1 8 8 0 -1\n"),
+                ("proc/8/cmdline", "qemu\0-m\x00032\0"),
+                ("proc/9/comm", "idle\n"),
+                ("proc/self/comm", "idle\n"),
+            ],
+        );
+        let volume = dir.path().join("volume").canonicalize().unwrap();
+        for process in ["7", "8"] {
+            let open = dir.path().join("proc").join(process).join("fd");
+            fs::create_dir(&open).unwrap();
+            symlink("/dev/null", open.join("0")).unwrap();
+            symlink(&volume, open.join("5")).unwrap();
+        }
+        assert!(system.is_stopped(7) && !system.is_stopped(8) && !system.is_stopped(9));
+        let mut found = system.processes(&volume);
+        found.sort();
+        assert_eq!(found, ["outrider mount (process 7)", "qe?mu (process 8)"]);
+    }
+}

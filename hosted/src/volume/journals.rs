@@ -1,0 +1,145 @@
+//! The journals of mounts, as they stand on a device: for `status`, `check`, `print`, and mounts of
+//! snapshots.
+//!
+//! # Invariants
+//!
+//! * Nothing is written, and nobody is asked.
+//! * What is shown is what a replay under the same root would record.
+//!
+//! What this module deliberately doesn't know: whether a mount lives, and will send it itself.
+
+use crate::cli::Failure;
+use crate::cli::print::{Run, Volume, whole};
+use outrider_core::error::Corruption;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::journal::{ENTRY_BLOCKS, JournalEntry, half, unreplayed};
+use outrider_core::format::records::{
+    ClientKey, ClientPart, ClientRecord, LoanKey, ManifestEntry, Pool, list,
+};
+use outrider_core::format::root::Root;
+use outrider_core::format::wire::message::PoolParts;
+use outrider_core::format::{Block, ClientId, block};
+use outrider_core::lsm::manifest;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The journal of a mount.
+pub(crate) struct Journal {
+    pub(crate) client: ClientId,
+    /// Where it stands.
+    pub(crate) blocks: Extent,
+    record: ClientRecord,
+    volume: block::Volume,
+    /// Its first blocks.
+    head: Vec<Block>,
+}
+
+/// Those of all clients that this root has.
+pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
+    if !volume.found.has_journals() {
+        return Ok(Vec::new());
+    }
+    let mut records = BTreeMap::new();
+    volume.each(&root.fields().clients, 4, &mut |key, value| {
+        let key = whole::<ClientKey>(key)?;
+        if key.part == ClientPart::Client as u8 {
+            records.insert(key.client.get(), *whole::<ClientRecord>(value)?);
+        }
+        Ok(())
+    })?;
+    let mut journals = Vec::new();
+    volume.each(&root.fields().loans, 5, &mut |key, value| {
+        let key = whole::<LoanKey>(key)?;
+        if key.pool == Pool::Journal as u8
+            && let Some(record) =
+                records.remove(&key.client.get()).filter(ClientRecord::has_journal)
+        {
+            let blocks = Extent::new(list(value)?[0].start(), record.journal_blocks.get().into());
+            if !blocks.is_inside(volume.found.blocks()) {
+                return Err(Corruption::Bounds);
+            }
+            let (client, volume) = (ClientId(key.client.get()), volume.found.volume());
+            journals.push(Journal { client, blocks, record, volume, head: Vec::new() });
+        }
+        Ok(())
+    })?;
+    for journal in &mut journals {
+        for at in 0..ENTRY_BLOCKS {
+            journal.head.push(*volume.image.read(journal.blocks.start().plus(at))?);
+        }
+    }
+    Ok(journals)
+}
+
+impl Journal {
+    /// Of each transaction that no root has, the newest entry.
+    fn unreplayed(&self) -> impl Iterator<Item = JournalEntry<'_>> {
+        let head = std::array::from_fn(|at| &self.head[at]);
+        unreplayed(head, &self.volume, self.blocks.start(), (self.client, &self.record))
+    }
+
+    /// How many entries hold what no root has.
+    pub(crate) fn entries(&self) -> u64 {
+        self.unreplayed().map(|entry| entry.number - entry.base).sum()
+    }
+
+    /// Their runs, oldest first.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = ManifestEntry> {
+        self.unreplayed().flat_map(|entry| entry.runs).map(|run| run.entry)
+    }
+
+    /// Blocks that can't be written again before a server has them.
+    pub(crate) fn blocks_filled(&self) -> u64 {
+        let filled = |half: Extent| {
+            let runs = self.runs().map(|run| run.extent()).filter(|run| half.covers(run));
+            runs.map(|run| run.end().0 - half.start().0).max().unwrap_or(0)
+        };
+        filled(half(self.blocks, 0)) + filled(half(self.blocks, 1))
+    }
+
+    /// When the oldest change in them was made, by the clock of the mount's host.
+    pub(crate) fn since_ms(&self) -> Option<u64> {
+        self.unreplayed().next().map(|entry| entry.since_ms).filter(|since| *since > 0)
+    }
+
+    /// How large and how full it is.
+    pub(crate) fn summary(&self) -> Value {
+        json!({
+            "client": self.client.0,
+            "blocks": self.blocks.len(),
+            "blocks_filled": self.blocks_filled(),
+            "entries": self.entries(),
+            "since_ms": self.since_ms(),
+        })
+    }
+
+    /// That, and what a replay would record.
+    pub(crate) fn show(&self) -> Value {
+        let mut value = self.summary();
+        value["blkno"] = self.blocks.start().0.into();
+        value["entries_void"] = self.record.entries_void.get().into();
+        value["unreplayed"] = self.unreplayed().map(|entry| show_entry(&entry)).collect();
+        value
+    }
+}
+
+/// A run of a journal as the manifest would have it, but for its order.
+pub(crate) fn as_run(order: usize, entry: &ManifestEntry) -> Run {
+    Run { key: manifest::Run::new(0, order as u64, *entry).key(), entry: *entry }
+}
+
+fn show_entry(entry: &JournalEntry<'_>) -> Value {
+    let parts = |parts: PoolParts<'_>, pool| -> Value {
+        let parts = parts.iter().filter(|part| part.pool == pool);
+        parts.map(|part| format!("{}+{}", part.start, part.count)).collect()
+    };
+    let runs = entry.runs.iter().enumerate().map(|(order, run)| as_run(order, &run.entry).show());
+    json!({
+        "number": entry.number,
+        "base": entry.base,
+        "runs": runs.collect::<Value>(),
+        "used": parts(entry.used, Pool::Data),
+        "inodes": parts(entry.used, Pool::Inodes),
+        "freed": parts(entry.freed, Pool::Data),
+    })
+}

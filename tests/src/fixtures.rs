@@ -1,0 +1,5 @@
+//! Volumes built by hand, and independent readers of disk images.
+
+pub mod journals;
+pub mod second_reader;
+pub mod volumes;

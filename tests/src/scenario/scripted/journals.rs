@@ -1,0 +1,360 @@
+//! The stories of journals: whatever happens to a mount, and to who replays its journal, what it
+//! has called durable is found by another.
+//!
+//! What this module deliberately doesn't know: cuts of power at every write. The tests of crashes
+//! make these.
+
+mod stage;
+pub mod syncfs;
+
+use super::calls::{File, begin, call, change, create_named, fsync, outcome, write};
+use super::{Story, run};
+use crate::check::Violation;
+use crate::sim::faults::Fault;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::world::World;
+use outrider_core::block::Chaos;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::MountState;
+use outrider_core::client::op::query::{Feed, Page, Position, Query};
+use outrider_core::client::op::{FallocateMode, Op};
+use outrider_core::format::journal::ENTRY_BLOCKS;
+use outrider_core::format::{BLOCK_BYTES, BlockNo};
+use outrider_core::server::Server;
+use stage::{OTHER, Stage, WRITER, counted, name, writer};
+use std::time::Duration;
+
+/// Many files are synced, for two flushes each and few transactions; their mount dies.
+pub const MANY_SYNCED: Story = Story { name: "many files are synced", tell: many_synced };
+
+fn many_synced() -> Result<(), Violation> {
+    const FILES: u64 = 200;
+    let mut stage = Stage::new(&[])?;
+    for number in 0..FILES {
+        stage.sync(&format!("{number}"))?;
+    }
+    let counters = writer(&stage.world).counters();
+    stage.demand("transactions are few", counters.transactions < FILES / 10)?;
+    stage.demand(
+        "an entry takes two flushes",
+        counters.journal.flushes <= 2 * counters.journal.entries + 1,
+    )?;
+    stage.crash_and_audit()
+}
+
+/// A mount dies after each thing that the device does for an fsync.
+pub const DIES_IN_FSYNC: Story = Story { name: "a mount dies in an fsync", tell: dies_in_fsync };
+
+fn dies_in_fsync() -> Result<(), Violation> {
+    let done = |world: &World| {
+        let journal = writer(world).counters().journal;
+        journal.blocks + journal.flushes
+    };
+    let mut stage = Stage::new(&[Fault::DiskTorn])?;
+    // A run of three blocks, a flush, the entry, a flush.
+    for steps in 0..=6 {
+        stage.sync(&format!("before {steps}"))?;
+        let name = format!("in {steps}");
+        let (file, before) = (stage.put(&name)?, done(&stage.world));
+        let asked = begin(&mut stage.world, WRITER, fsync(file));
+        stage.until("the journal is written", |world| done(world) >= before + steps)?;
+        stage.try_sync(&name, asked, Duration::ZERO)?;
+        stage.crash_and_audit()?;
+        stage.boot()?;
+    }
+    Ok(())
+}
+
+/// Files are synced while a transaction is on its way, which the server never hears, or has
+/// recorded and can't answer. Then the mount dies.
+pub const SYNCED_WITHOUT_SERVER: Story =
+    Story { name: "files are synced while no server answers", tell: synced_without_server };
+
+fn synced_without_server() -> Result<(), Violation> {
+    for is_heard in [false, true] {
+        let mut stage = Stage::new(&[])?;
+        log_two_transactions(&mut stage, |stage| match is_heard {
+            true => stage.world.block(stage.leader(), WRITER, MINUTE),
+            false => stage.cut_off(MINUTE),
+        })?;
+        stage.crash_and_audit()?;
+        let replayed = counted(&stage.world, |counters| counters.replayed);
+        stage.demand("what the server lacks is replayed", replayed == 2 - u64::from(is_heard))?;
+    }
+    Ok(())
+}
+
+/// Leaves entries in both halves of the writer's journal, once it is parted from its server so.
+fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Result<(), Violation> {
+    stage.sync("first")?;
+    stage.put("closing")?;
+    part(stage);
+    stage.await_transaction()?;
+    for name in ["second", "third", "fourth"] {
+        stage.sync(name)?;
+    }
+    stage.promise("closing", b"closing");
+    Ok(())
+}
+
+/// A flush fails, so that a transaction isn't in the journal; no server hears of it.
+pub const FLUSH_FAILS: Story = Story { name: "a journal's flush fails", tell: flush_fails };
+
+fn flush_fails() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    stage.sync("first")?;
+    stage.cut_off(MINUTE);
+    stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
+    for name in ["second", "third"] {
+        let file = stage.put(name)?;
+        let asked = begin(&mut stage.world, WRITER, fsync(file));
+        stage.try_sync(name, asked, SECOND / 2)?;
+    }
+    stage.crash_and_audit()
+}
+
+/// A mount stands still in an fsync, clock and all, and is evicted. Its writes land late, and it
+/// goes on syncing.
+pub const EVICTED_UNAWARE: Story =
+    Story { name: "a mount syncs that was evicted while its clock stood", tell: evicted_unaware };
+
+fn evicted_unaware() -> Result<(), Violation> {
+    for flushes in 0..2 {
+        let mut stage = Stage::new(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite])?;
+        stage.sync("first")?;
+        let file = stage.put("late")?;
+        let before = writer(&stage.world).counters().journal.flushes;
+        let asked = begin(&mut stage.world, WRITER, fsync(file));
+        stage.until("it writes", |world| {
+            writer(world).counters().journal.flushes >= before + flushes
+                && world.disk().is_writing(WRITER)
+        })?;
+        stage.cut_off(MINUTE);
+        stage.world.pause(WRITER, SECOND * 15);
+        stage.try_sync("late", asked, SECOND * 20)?;
+        stage.crash_and_audit()?;
+    }
+    Ok(())
+}
+
+/// An operator tells a new leader that a mount is gone, which has its lease still, and syncs.
+pub const FALSE_WORD: Story =
+    Story { name: "a mount syncs that is said to be gone", tell: false_word };
+
+fn false_word() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    stage.sync("first")?;
+    let (client, leader) = (stage.journal().client, stage.leader());
+    stage.cut_off(MINUTE);
+    stage.world.with(leader, |server: &mut Server<'_>, _| server.stop());
+    let file = stage.put("late")?;
+    stage.say_gone(client)?;
+    stage.demand("it has its lease", writer(&stage.world).state() == MountState::Mounted)?;
+    let asked = begin(&mut stage.world, WRITER, fsync(file));
+    stage.try_sync("late", asked, SECOND)?;
+    stage.crash_and_audit()
+}
+
+/// A leader decides to evict a mount and dies before that is durable; the mount comes back.
+pub const DIES_BEFORE_MARK: Story =
+    Story { name: "a leader dies before its eviction is marked", tell: dies_before_mark };
+
+fn dies_before_mark() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    let leader = stage.leader();
+    log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
+    stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
+    stage.world.crash(leader);
+    // The first finds the bulletin changed, and goes to the server.
+    stage.sync("back")?;
+    stage.sync("again")?;
+    stage.crash_and_audit()
+}
+
+/// A leader stands still between the two entries of a replay, of which the first is durable.
+pub const DIES_IN_REPLAY: Story = Story { name: "a leader dies in a replay", tell: dies_in_replay };
+
+fn dies_in_replay() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[Fault::DiskHeldWrite])?;
+    let leader = stage.leader();
+    log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
+    let last = stage.journal().runs.last().expect("it has some").extent().last();
+    stage.world.disk_mut().make_unreadable(last, true);
+    stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
+    run(&mut stage.world, SECOND * 2)?;
+    stage.world.disk_mut().make_unreadable(last, false);
+    // What it writes of the replay's end lands when another has made it.
+    stage.until("it goes on", |world| {
+        counted(world, |counters| counters.replayed) > 1 && world.disk().is_writing(leader)
+    })?;
+    stage.world.pause(leader, SECOND * 10);
+    stage.until("the mount is told", |world| writer(world).state() == MountState::Evicted)?;
+    stage.demand("it was never served again", writer(&stage.world).refusal().is_none())?;
+    run(&mut stage.world, SECOND * 15)?;
+    stage.audit()
+}
+
+fn make_unreadable(stage: &mut Stage, journal: BlockNo, is_so: bool) {
+    (0..ENTRY_BLOCKS)
+        .for_each(|at| stage.world.disk_mut().make_unreadable(journal.plus(at), is_so));
+}
+
+/// A journal can't be read, by one leader and the next, while another mount wants its files and
+/// reads the feed. Then it can.
+pub const UNREADABLE: Story =
+    Story { name: "a journal can't be read for a while", tell: unreadable };
+
+fn unreadable() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    let own = create_named(&mut stage.world, OTHER, "other's")?;
+    let ino = stage.sync("first")?.ino;
+    let journal = stage.journal().start;
+    make_unreadable(&mut stage, journal, true);
+    stage.world.crash(WRITER);
+    for sec in 0..15 {
+        change(&mut stage.world, own, sec)?;
+        run(&mut stage.world, SECOND)?;
+    }
+    let walk = |first| Op::Query(Query::Walk { feed: Feed::Meta, first, last: Position::LAST });
+    let page = call(&mut stage.world, OTHER, walk(Position::FIRST))?.data;
+    let stable = Page::parse(&page).expect("the mount has made it").stable;
+    stage.world.crash(stage.leader());
+    let lookup = begin(&mut stage.world, OTHER, Op::Lookup { dir: ROOT, name: name("first") });
+    let found = outcome(&mut stage.world, OTHER, lookup, SECOND * 20)?;
+    stage.demand("locks wait for the replay", found.is_none())?;
+    make_unreadable(&mut stage, journal, false);
+    stage.audit()?;
+    run(&mut stage.world, SECOND * 10)?;
+    let behind = Position { seq: stable.next(), ..Position::FIRST };
+    let page = call(&mut stage.world, OTHER, walk(behind))?.data;
+    let mut changed = Page::parse(&page).expect("the mount has made it").entries();
+    stage.demand("the feed goes on with what was replayed", changed.any(|at| at.ino == ino))
+}
+
+/// The newest run of a journal can't be read for good, and an operator gives it up.
+pub const GIVEN_UP: Story = Story { name: "an operator gives a journal up", tell: given_up };
+
+fn given_up() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    stage.sync("first")?;
+    stage.sync("lost")?;
+    stage.synced.insert("lost".to_owned(), None);
+    let journal = stage.journal();
+    let last = journal.runs.last().expect("it has some").extent().last();
+    stage.world.disk_mut().make_unreadable(last, true);
+    stage.world.crash(WRITER);
+    run(&mut stage.world, SECOND * 15)?;
+    stage.say_gone(journal.client)?;
+    stage.demand("it is told", counted(&stage.world, |counters| counters.journals_damaged) == 1)?;
+    stage.audit()
+}
+
+/// What one mount has synced, another changes; then the first dies.
+pub const HANDED_OVER: Story = Story { name: "a synced file is handed over", tell: handed_over };
+
+fn handed_over() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    let theirs = create_named(&mut stage.world, OTHER, "both's")?;
+    write(&mut stage.world, theirs, 0, b"one")?;
+    let ours = stage.open(WRITER, "both's")?.expect("it was just made");
+    write(&mut stage.world, ours, 3, b" two")?;
+    call(&mut stage.world, WRITER, fsync(ours))?;
+    let before = counted(&stage.world, |counters| counters.commits);
+    write(&mut stage.world, theirs, 7, b" three")?;
+    let commits = counted(&stage.world, |counters| counters.commits) - before;
+    stage.demand("a hand-over takes one commit", commits == 1)?;
+    stage.promise("both's", b"one two three");
+    stage.world.crash(WRITER);
+    run(&mut stage.world, SECOND * 12)?;
+    // It forgets what it has cached.
+    stage.world.crash(OTHER);
+    stage.boot()?;
+    stage.audit()
+}
+
+/// A file is synced, removed, and that is synced, before the server has heard of it.
+pub const LOGGED_AND_DELETED: Story =
+    Story { name: "a file is synced and removed", tell: logged_and_deleted };
+
+fn logged_and_deleted() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    // So many that the next entry leaves their run as it is.
+    for number in 0..10 {
+        stage.put(&format!("{number}"))?;
+    }
+    let file = stage.sync("gone")?;
+    call(&mut stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("gone") })?;
+    call(&mut stage.world, WRITER, fsync(file))?;
+    stage.synced.insert("gone".to_owned(), None);
+    stage.crash_and_audit()
+}
+
+/// A file is synced with blocks reserved ahead, and closed; the server wants spare blocks back.
+pub const LOGGED_AND_RECALLED: Story =
+    Story { name: "blocks are recalled that an entry names", tell: logged_and_recalled };
+
+fn logged_and_recalled() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    let theirs = create_named(&mut stage.world, OTHER, "large")?;
+    let file @ File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "grown")?;
+    for block in 0..4 {
+        write(&mut stage.world, file, block * BLOCK_BYTES as u64, &[7; BLOCK_BYTES])?;
+    }
+    call(&mut stage.world, WRITER, fsync(file))?;
+    stage.promise("grown", &[7; 4 * BLOCK_BYTES]);
+    call(&mut stage.world, WRITER, Op::Release { ino, handle })?;
+    stage.world.with(stage.leader(), |server: &mut Server<'_>, _| server.inject(Chaos::new(1, 2)));
+    let before = writer(&stage.world).counters().loans;
+    begin(&mut stage.world, OTHER, reserve(theirs, 0, 8 << 20));
+    stage.until("blocks go back", |world| writer(world).counters().loans > before)?;
+    run(&mut stage.world, MILLI * 100)?;
+    stage.crash_and_audit()
+}
+
+fn reserve(File { ino, handle, .. }: File, at: u64, len: u64) -> Op {
+    Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate }
+}
+
+/// A journal is replayed on a volume that has no more space for files.
+pub const FULL_VOLUME: Story = Story { name: "a journal is replayed on a full volume", tell: full };
+
+fn full() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[])?;
+    let theirs = create_named(&mut stage.world, OTHER, "large")?;
+    let file = stage.sync("first")?;
+    let (mut at, mut len) = (0, 1 << 27);
+    while len >= 1 << 16 {
+        let asked = begin(&mut stage.world, OTHER, reserve(theirs, at, len));
+        match outcome(&mut stage.world, OTHER, asked, MINUTE)? {
+            Some(Ok(_)) => at += len,
+            Some(Err(_)) | None => len /= 2,
+        }
+    }
+    write(&mut stage.world, file, 5, b" and last")?;
+    call(&mut stage.world, WRITER, fsync(file))?;
+    stage.promise("first", b"first and last");
+    stage.crash_and_audit()?;
+    stage.demand("it was replayed", counted(&stage.world, |counters| counters.replayed) > 0)
+}
+
+/// A database appends and overwrites, with fdatasync; all hosts lose power.
+pub const POWER_LOST: Story =
+    Story { name: "data are synced, and all power is lost", tell: power_lost };
+
+fn power_lost() -> Result<(), Violation> {
+    let mut stage = Stage::new(&[Fault::DiskLost])?;
+    let file @ File { ino, handle, .. } = stage.sync("log")?;
+    let mut flushes = 0;
+    for (at, data) in [(3, &b" grows"[..]), (0, b"LOG")] {
+        flushes = writer(&stage.world).counters().journal.flushes;
+        write(&mut stage.world, file, at, data)?;
+        call(&mut stage.world, WRITER, Op::Fsync { ino, handle, data_only: true })?;
+    }
+    let flushes = writer(&stage.world).counters().journal.flushes - flushes;
+    stage.demand("an overwrite takes one flush", flushes == 1)?;
+    stage.promise("log", b"LOG grows");
+    stage.world.lose_power();
+    stage.boot()?;
+    stage.audit()
+}

@@ -1,0 +1,209 @@
+//! Where the stories of journals take place: two servers, a mount that syncs, and another.
+//!
+//! # Invariants
+//!
+//! * What the writer was told is durable is written down, and at the end the other mount finds it.
+//!
+//! What this module deliberately doesn't know: which story it is.
+
+use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
+use super::super::{cut_off, leader};
+use crate::check::Violation;
+use crate::crash::recovery::first_wrong;
+use crate::fixtures::journals::{self, Journal};
+use crate::scenario::mount::{Mounting, Serving, formatted};
+use crate::scenario::operator::{Operator, Word};
+use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
+use crate::sim::platform::Platform;
+use crate::sim::rng::Rng;
+use crate::sim::time::MINUTE;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::{Mount, MountLimits, MountState};
+use outrider_core::client::op::{NameBuf, Op, OpenAccess, OpenHow, Reply};
+use outrider_core::format::ClientId;
+use outrider_core::format::super_block::Super;
+use outrider_core::server::{Counters, Server};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const SERVERS: u16 = 2;
+pub(super) const WRITER: HostId = HostId(SERVERS);
+pub(super) const OTHER: HostId = HostId(SERVERS + 1);
+
+pub(super) struct Stage {
+    pub(super) world: World,
+    volume: Super,
+    /// What each file must hold; nothing: it must be gone.
+    pub(super) synced: BTreeMap<String, Option<Vec<u8>>>,
+}
+
+pub(super) fn name(name: &str) -> NameBuf {
+    NameBuf::parse(name.as_bytes()).expect("a name")
+}
+
+/// The sum of a counter of the servers that run.
+pub(super) fn counted(world: &World, counter: fn(Counters) -> u64) -> u64 {
+    let servers = world.hosts().filter_map(|host| world.guest::<Server<'static>>(host));
+    servers.map(|server| counter(server.counters())).sum()
+}
+
+pub(super) fn writer(world: &World) -> &Mount<'static> {
+    &world.guest::<Platform>(WRITER).expect("it runs").mount
+}
+
+impl Stage {
+    /// All are up. These faults strike wherever they can.
+    pub(super) fn new(faults: &[Fault]) -> Result<Stage, Violation> {
+        Stage::with_limits(faults, MountLimits::small())
+    }
+
+    /// The same, with these limits for both mounts.
+    pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Stage, Violation> {
+        let ((image, volume), root, survives) =
+            (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
+        let promise = Promise { survives, hosts_impaired_max: 3, ..Promise::nothing() };
+        let atlas = Atlas::fixed(&root, promise, survives, 1_000_000);
+        let mut world = World::with_atlas(&root, atlas, image);
+        for me in 0..SERVERS {
+            world.add_host("server", Serving::new(me, volume));
+        }
+        for _ in [WRITER, OTHER] {
+            world.add_host("mount", Mounting::new(volume, limits));
+        }
+        let mut stage = Stage { world, volume, synced: BTreeMap::new() };
+        stage.boot()?;
+        Ok(stage)
+    }
+
+    /// Boots what is down, and waits for both mounts.
+    pub(super) fn boot(&mut self) -> Result<(), Violation> {
+        self.world.hosts().for_each(|host| self.world.boot(host));
+        let is_mounted = |at: &Platform| at.mount.state() == MountState::Mounted;
+        self.until("both are mounted", |world| {
+            [WRITER, OTHER].iter().all(|host| world.guest(*host).is_some_and(is_mounted))
+        })
+    }
+
+    pub(super) fn demand(&self, what: &str, is_so: bool) -> Result<(), Violation> {
+        let (at, what) = (self.world.now(), format!("it isn't so that {what}"));
+        if is_so { Ok(()) } else { Err(Violation { at, checker: "story", what }) }
+    }
+
+    pub(super) fn until(
+        &mut self,
+        what: &str,
+        so: impl FnMut(&World) -> bool,
+    ) -> Result<(), Violation> {
+        let is_so = self.world.run_until(MINUTE, so)?;
+        self.demand(what, is_so)
+    }
+
+    pub(super) fn leader(&self) -> HostId {
+        leader(&self.world).expect("somebody leads")
+    }
+
+    /// The writer reaches no server for so long.
+    pub(super) fn cut_off(&mut self, how_long: Duration) {
+        cut_off(&mut self.world, WRITER, SERVERS, how_long);
+    }
+
+    /// Shuts down all servers.
+    pub(super) fn stop_servers(&mut self) {
+        for host in (0..SERVERS).map(HostId) {
+            self.world.with(host, |server: &mut Server<'_>, _| server.stop());
+        }
+    }
+
+    /// The writer's journal.
+    pub(super) fn journal(&self) -> Journal {
+        let (image, client) = (self.world.disk().image(), writer(&self.world).client());
+        let root = journals::newest_root(&image, &self.volume).expect("it is in use");
+        let mut all = journals::read(&image, &self.volume, &root).into_iter();
+        all.find(|journal| Some(journal.client) == client).expect("it has one")
+    }
+
+    /// The writer makes a file that holds its name.
+    pub(super) fn put(&mut self, name: &str) -> Result<File, Violation> {
+        let file = create_named(&mut self.world, WRITER, name)?;
+        write(&mut self.world, file, 0, name.as_bytes())?;
+        Ok(file)
+    }
+
+    /// The same, durably.
+    pub(super) fn sync(&mut self, name: &str) -> Result<File, Violation> {
+        let file = self.put(name)?;
+        call(&mut self.world, WRITER, fsync(file))?;
+        self.promise(name, name.as_bytes());
+        Ok(file)
+    }
+
+    pub(super) fn promise(&mut self, name: &str, data: &[u8]) {
+        self.synced.insert(name.to_owned(), Some(data.to_vec()));
+    }
+
+    /// Waits so long for the fsync of a file that was put, which counts if it succeeds.
+    pub(super) fn try_sync(
+        &mut self,
+        name: &str,
+        call: u64,
+        how_long: Duration,
+    ) -> Result<bool, Violation> {
+        let is_synced = matches!(outcome(&mut self.world, WRITER, call, how_long)?, Some(Ok(_)));
+        if is_synced {
+            self.promise(name, name.as_bytes());
+        }
+        Ok(is_synced)
+    }
+
+    /// Waits until the writer has handed another transaction to its session.
+    pub(super) fn await_transaction(&mut self) -> Result<(), Violation> {
+        let before = writer(&self.world).counters().transactions;
+        self.until("a transaction is sent", |world| writer(world).counters().transactions > before)
+    }
+
+    /// An operator says that this client is gone, and is heard.
+    pub(super) fn say_gone(&mut self, client: ClientId) -> Result<(), Violation> {
+        let host = self.world.add_host("operator", Word { volume: self.volume, client });
+        self.until("the word is taken", |world| {
+            world.guest(host).is_some_and(|at: &Operator| at.is_heard)
+        })
+    }
+
+    /// Opens a file, if it is there.
+    pub(super) fn open(&mut self, host: HostId, file: &str) -> Result<Option<File>, Violation> {
+        let lookup = begin(&mut self.world, host, Op::Lookup { dir: ROOT, name: name(file) });
+        let found = outcome(&mut self.world, host, lookup, MINUTE)?;
+        self.demand("a lookup ends", found.is_some())?;
+        let Some(Ok(Reply::Entry(attr))) = found.map(|found| found.map(|done| done.reply)) else {
+            return Ok(None);
+        };
+        let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+        match call(&mut self.world, host, Op::Open { ino: attr.ino, how })?.reply {
+            Reply::Opened(handle) => Ok(Some(File { host, ino: attr.ino, handle })),
+            reply => panic!("{reply:?} to an open"),
+        }
+    }
+
+    /// The other mount finds all that was synced, in a volume that is whole.
+    pub(super) fn audit(&mut self) -> Result<(), Violation> {
+        for (name, synced) in self.synced.clone() {
+            let mut found = None;
+            if let Some(File { ino, handle, .. }) = self.open(OTHER, &name)? {
+                let read = Op::Read { ino, handle, at: 0, len: 1 << 16 };
+                found = Some(call(&mut self.world, OTHER, read)?.data);
+                call(&mut self.world, OTHER, Op::Release { ino, handle })?;
+            }
+            self.demand(&format!("the file {name:?} is as it was synced"), found == synced)?;
+        }
+        let wrong = first_wrong(&self.world.disk().image(), &self.volume);
+        self.demand(&format!("the volume is whole: {wrong:?}"), wrong.is_none())
+    }
+
+    /// The writer dies, and nothing is lost.
+    pub(super) fn crash_and_audit(&mut self) -> Result<(), Violation> {
+        self.world.crash(WRITER);
+        self.audit()
+    }
+}

@@ -1,0 +1,119 @@
+//! Scripted scenarios for whole-mount syncs: syncfs, idle sync, and unmount without a server.
+
+use super::super::{Story, run};
+use super::stage::{Stage, WRITER, writer};
+use crate::check::Violation;
+use crate::sim::faults::Fault;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::OpError;
+
+/// One cluster with journals and one without. A power loss drops unflushed writes in both.
+fn stages() -> impl Iterator<Item = Result<Stage, Violation>> {
+    let limits = [MountLimits::small(), MountLimits { journal_blocks: 0, ..MountLimits::small() }];
+    limits.into_iter().map(|limits| Stage::with_limits(&[Fault::DiskLost], limits))
+}
+
+/// Writes five files without fsync. The audit will expect them.
+fn write_files(stage: &mut Stage) -> Result<(), Violation> {
+    for name in ["a", "b", "c", "d", "e"] {
+        stage.put(name)?;
+        stage.promise(name, name.as_bytes());
+    }
+    Ok(())
+}
+
+fn begin_sync(stage: &mut Stage) -> u64 {
+    stage.world.with(WRITER, |at: &mut Platform, _| at.mount.begin_sync()).expect("it runs")
+}
+
+fn lose_power_and_audit(stage: &mut Stage) -> Result<(), Violation> {
+    stage.world.lose_power();
+    stage.boot()?;
+    stage.audit()
+}
+
+/// All hosts lose power the moment a syncfs completes.
+pub const THEN_POWER_LOSS: Story =
+    Story { name: "syncfs, then power loss", tell: syncfs_then_power_loss };
+
+fn syncfs_then_power_loss() -> Result<(), Violation> {
+    for stage in stages() {
+        let mut stage = stage?;
+        write_files(&mut stage)?;
+        let ticket = begin_sync(&mut stage);
+        // Sooner than the periodic commit.
+        let is_done = |world: &_| writer(world).poll_sync(ticket) == Some(Ok(()));
+        let is_done = stage.world.run_until(MILLI * 300, is_done)?;
+        stage.demand("syncfs starts a write", is_done)?;
+        lose_power_and_audit(&mut stage)?;
+    }
+    Ok(())
+}
+
+/// Without a lease, syncfs succeeds on a clean mount, waits on a dirty one, and fails on eviction.
+pub const IN_OUTAGE: Story = Story { name: "syncfs in an outage", tell: syncfs_in_outage };
+
+fn syncfs_in_outage() -> Result<(), Violation> {
+    for is_dirty in [false, true] {
+        let mut stage = Stage::new(&[])?;
+        stage.sync("first")?;
+        stage.cut_off(SECOND * 20);
+        if is_dirty {
+            stage.put("lost")?;
+        }
+        stage.until("the lease expires", |world| writer(world).state() == MountState::Suspended)?;
+        let ticket = begin_sync(&mut stage);
+        run(&mut stage.world, MILLI * 100)?;
+        let result = writer(&stage.world).poll_sync(ticket);
+        stage.demand("only a clean mount syncs", result == (!is_dirty).then_some(Ok(())))?;
+        stage.until("it is evicted", |world| writer(world).state() == MountState::Evicted)?;
+        let result = writer(&stage.world).poll_sync(ticket);
+        stage.demand("syncfs fails after eviction", result == Some(Err(OpError::Io)))?;
+    }
+    Ok(())
+}
+
+/// With idle sync, changes survive a power loss that comes long before the periodic commit.
+pub const IDLE: Story = Story { name: "idle sync, then power loss", tell: idle_then_power_loss };
+
+fn idle_then_power_loss() -> Result<(), Violation> {
+    for stage in stages() {
+        let mut stage = stage?;
+        stage.world.with(WRITER, |at: &mut Platform, _| at.mount.sync_when_idle());
+        write_files(&mut stage)?;
+        run(&mut stage.world, MILLI * 200)?;
+        let writes = |stage: &Stage| {
+            let counters = writer(&stage.world).counters();
+            counters.journal.flushes + counters.transactions
+        };
+        let before = writes(&stage);
+        run(&mut stage.world, MILLI * 100)?;
+        stage.demand("an idle mount syncs only once", writes(&stage) == before)?;
+        lose_power_and_audit(&mut stage)?;
+    }
+    Ok(())
+}
+
+/// A client unmounts while no server runs, and its host is switched off before one returns.
+pub const UNMOUNT_IN_OUTAGE: Story =
+    Story { name: "unmount in an outage, then power loss", tell: unmount_in_outage };
+
+fn unmount_in_outage() -> Result<(), Violation> {
+    for is_dirty in [false, true] {
+        let mut stage = Stage::new(&[Fault::DiskLost])?;
+        stage.sync("first")?;
+        run(&mut stage.world, SECOND * 3)?;
+        stage.stop_servers();
+        if is_dirty {
+            write_files(&mut stage)?;
+        }
+        stage.world.with(WRITER, |at: &mut Platform, now| at.mount.leave(now));
+        run(&mut stage.world, MINUTE / 2)?;
+        let may_exit = writer(&stage.world).lacks_only_farewell();
+        stage.demand("only a client with nothing to commit may exit", may_exit != is_dirty)?;
+        lose_power_and_audit(&mut stage)?;
+    }
+    Ok(())
+}

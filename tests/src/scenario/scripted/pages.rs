@@ -1,0 +1,181 @@
+//! Stories of a kernel that has pages of a file which another mount wants. The story is that
+//! kernel, and a slow one.
+//!
+//! What this module deliberately doesn't know: how a kernel finds its pages.
+
+use super::calls::{File, begin, begin_with, call, create, end, open};
+use super::run;
+use crate::check::Violation;
+use crate::scenario::mount;
+use crate::sim::platform::{Platform, TIMING};
+use crate::sim::time::{MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::{Op, SetAttr, WriteAt};
+use outrider_core::lock::Mode;
+
+const MAPPER: HostId = HostId(1);
+const OTHER: HostId = HostId(2);
+
+/// The write waits until the pages are gone, and what is asked for meanwhile shows it.
+pub(super) fn mapped_and_written() -> Result<(), Violation> {
+    let (mut world, mapped, other) = mapping(23, false)?;
+    let world = &mut world;
+    let written = write(world, other, WriteAt::Offset(0), b"new");
+    run(world, 10 * SECOND)?;
+    require(world, !has_ended(world, OTHER, written), "a page has outlived its lock")?;
+    let asked = read_pages(world, mapped, false);
+    run(world, SECOND)?;
+    forget(world, Mode::Null)?;
+    end(world, OTHER, written)?;
+    let page = end(world, MAPPER, asked)?.data;
+    require(world, page == b"new", "a page was read that its recall has missed")
+}
+
+/// Pages are read until all have heard, and no longer. Each answer says how long the file is.
+pub(super) fn told_and_paging() -> Result<(), Violation> {
+    let mut limits = MountLimits::small();
+    limits.locks.valid = TIMING.lease / 10;
+    let (mut world, mapped, other) = mapping_with(27, false, limits)?;
+    let (world, moment) = (&mut world, limits.locks.valid / 4);
+    run(world, SECOND)?;
+    call(world, MAPPER, Op::Getattr { ino: mapped.ino })?;
+    let written = write(world, other, WriteAt::End, b"new");
+    run(world, moment)?;
+    let before = read_pages(world, mapped, false);
+    run(world, moment)?;
+    require(world, has_ended(world, MAPPER, before), "a page and a recall wait for each other")?;
+    world.with(MAPPER, |at: &mut Platform, now| {
+        let recall = at.recalls.pop_front().expect("the attributes are recalled");
+        at.mount.heard(now, &recall);
+    });
+    let after = read_pages(world, mapped, false);
+    run(world, moment)?;
+    forget(world, Mode::Null)?;
+    end(world, OTHER, written)?;
+    world.run_until(MINUTE, |world| has_ended(world, MAPPER, after))?;
+    let mapper: &Platform = world.guest(MAPPER).expect("it runs");
+    let [before, after] = [before, after].map(|call| mapper.valid(call));
+    let sizes = [before, after].map(|valid| valid.seen.map(|seen| seen.size));
+    let is_right = sizes == [Some(3), Some(6)];
+    require(world, is_right, "pages came with the wrong size")
+}
+
+/// The read waits until what was stored is written, past all who wait for more pages.
+pub(super) fn stored_and_read() -> Result<(), Violation> {
+    let (mut world, mapped, File { ino, handle, .. }) = mapping(24, true)?;
+    let world = &mut world;
+    let read = begin(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 });
+    run(world, SECOND)?;
+    require(world, !has_ended(world, OTHER, read), "a read has missed what was stored")?;
+    let slots = MountLimits::small().requests;
+    let asked: Vec<u64> = (1..slots).map(|_| read_pages(world, mapped, true)).collect();
+    run(world, SECOND)?;
+    let stored = write(world, mapped, WriteAt::Mapped(0), b"new");
+    run(world, SECOND)?;
+    require(world, has_ended(world, MAPPER, stored), "a page and its lock wait for each other")?;
+    forget(world, Mode::Read)?;
+    for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
+        let data = end(world, host, call)?.data;
+        require(world, data == b"new", "what was stored is lost")?;
+    }
+    Ok(())
+}
+
+/// What a host has kept of a block isn't what it reads after a change, here or there.
+pub(super) fn kept_and_changed() -> Result<(), Violation> {
+    let (mut world, mapped, File { ino, handle, .. }) = mapping(25, false)?;
+    let world = &mut world;
+    let reads = |world: &mut World, expected: &[u8]| {
+        let data = call(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 })?.data;
+        require(world, data == expected, "a block was read as it was before")
+    };
+    reads(world, b"old")?;
+    let written = write(world, mapped, WriteAt::Offset(0), b"new");
+    end(world, MAPPER, written)?;
+    reads(world, b"new")?;
+    for size in [1, 3] {
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        let resized = begin(world, OTHER, Op::Setattr { ino, handle: None, set });
+        if size == 1 {
+            run(world, SECOND)?;
+            forget(world, Mode::Null)?;
+        }
+        end(world, OTHER, resized)?;
+        reads(world, &b"n\0\0"[..size as usize])?;
+    }
+    Ok(())
+}
+
+/// A write ends before an earlier read only if that is of other blocks.
+pub(super) fn read_and_passed() -> Result<(), Violation> {
+    let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;
+    let world = &mut world;
+    for (at, may_pass) in [(4096, true), (9, false)] {
+        let mut has_passed = false;
+        // Every other call is answered from memory.
+        for _ in 0..2 {
+            super::calls::write(world, file, at, b"one")?;
+            let read = begin(world, MAPPER, Op::Read { ino, handle, at: 0, len: 3 });
+            let written = write(world, file, WriteAt::Offset(at), b"two");
+            end(world, MAPPER, written)?;
+            has_passed |= !has_ended(world, MAPPER, read);
+            end(world, MAPPER, read)?;
+        }
+        require(world, has_passed == may_pass, "a write waits for the wrong reads")?;
+    }
+    Ok(())
+}
+
+/// A world with a file that is open at two mounts, the first of which has its page.
+fn mapping(seed: u64, stores: bool) -> Result<(World, File, File), Violation> {
+    mapping_with(seed, stores, MountLimits::small())
+}
+
+fn mapping_with(
+    seed: u64,
+    stores: bool,
+    limits: MountLimits,
+) -> Result<(World, File, File), Violation> {
+    let mut world = mount::calm(seed, 2, limits);
+    let is_mounted = |world: &World, host| {
+        world.guest(host).is_some_and(|at: &Platform| at.mount.state() == MountState::Mounted)
+    };
+    world.run_until(MINUTE, |world| is_mounted(world, MAPPER) && is_mounted(world, OTHER))?;
+    let other = create(&mut world, OTHER)?;
+    let written = write(&mut world, other, WriteAt::Offset(0), b"old");
+    end(&mut world, OTHER, written)?;
+    let mapped = open(&mut world, MAPPER, other)?;
+    let asked = read_pages(&mut world, mapped, stores);
+    assert_eq!(end(&mut world, MAPPER, asked)?.data, b"old");
+    Ok((world, mapped, other))
+}
+
+fn read_pages(world: &mut World, File { host, ino, handle }: File, stores: bool) -> u64 {
+    begin(world, host, Op::ReadPages { ino, handle, at: 0, len: 4096, stores })
+}
+
+fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data: &[u8]) -> u64 {
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    begin_with(world, host, op, data)
+}
+
+/// Answers the recall, which must leave the pages that this covers.
+fn forget(world: &mut World, kept: Mode) -> Result<(), Violation> {
+    let recalled = world.with(MAPPER, |at: &mut Platform, now| {
+        let recall = at.recalls.pop_front()?;
+        at.mount.forgotten(now, &recall);
+        recall.pages
+    });
+    require(world, recalled.flatten() == Some(kept), "these pages were not recalled")
+}
+
+fn has_ended(world: &World, host: HostId, call: u64) -> bool {
+    world.guest(host).is_some_and(|at: &Platform| at.has_ended(call))
+}
+
+fn require(world: &World, holds: bool, what: &str) -> Result<(), Violation> {
+    let violation = || Violation { at: world.now(), checker: "story", what: what.to_owned() };
+    holds.then_some(()).ok_or_else(violation)
+}

@@ -1,0 +1,14 @@
+//! The simulator: virtual time, machines, a disk and a network, and the faults of each.
+
+pub mod disk;
+pub mod disk_image;
+pub mod fake_node;
+pub mod faults;
+pub mod net;
+pub mod node;
+pub mod platform;
+pub mod region;
+pub mod rng;
+pub mod time;
+pub mod trace;
+pub mod world;

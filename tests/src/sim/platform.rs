@@ -1,0 +1,624 @@
+//! A simulated machine with a mount: what stands between a mount's core and its users, as plain as
+//! can be. It lends memory, looks up groups, and moves file data on the simulated disk.
+//!
+//! # Invariants
+//!
+//! * Requests enter the mount in the order in which they came, as far as there is memory to lend.
+//! * The device of a read-only mount can't be written: whoever tries has a bug.
+//! * A partial block is read before it is written; one that means nothing yet is filled with zeros.
+//! * Half of the writes are answered before they are on the disk: they are *behind*. Those go there
+//!   one after the other. Whatever else this machine wants of their blocks comes after them, and so
+//!   does a flush.
+//! * Each block that was read is kept, and stands in for the disk's as long as the mount lets it.
+//!
+//! What this module deliberately doesn't know: what an operation should answer.
+
+use crate::model::{Done, User};
+use crate::sim::rng::Rng;
+use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::client::mount::{
+    Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
+};
+use outrider_core::client::op::{
+    Answer, Caller, Direction, Lent, Op, OpError, Place, Question, Reply, Request, RequestId,
+    Resume, Stretch, Transfer, Valid, Verdict,
+};
+use outrider_core::format::item::Time;
+use outrider_core::format::wire::message::Card;
+use outrider_core::lock::client::epochs::{Epoch, Epochs};
+use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::node::{Action, Event, More, Node};
+use outrider_hal::{
+    BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+/// Bytes of one piece of memory that is lent.
+pub const LENT_BYTES: usize = 1 << 17;
+/// Pieces of it.
+const LENT: u32 = 4;
+/// Blocks in which file data is moved.
+const BUFFERS: u32 = 4;
+/// Tags of the platform's own block requests start here.
+const TAG_BASE: u64 = 1 << 40;
+/// That of what is behind.
+const TAG_BEHIND: Tag = Tag(u64::MAX);
+
+/// Such a mount is evicted soon, and looks for what nobody uses often.
+pub const TIMING: MountTiming = MountTiming {
+    lease: Duration::from_secs(4),
+    renew: Duration::from_secs(1),
+    orphan_scan: Duration::from_secs(10),
+    ..MountTiming::NORMAL
+};
+
+/// A request of a user.
+#[derive(Debug, Clone)]
+pub struct Call {
+    /// Who asks.
+    pub user: User,
+    /// What times become.
+    pub now: Time,
+    /// What is asked.
+    pub op: Op,
+    /// What comes with it: a symlink's target, an attribute's value, the bytes of a write.
+    pub data: Vec<u8>,
+}
+
+/// How much a mount learns of the threads whose calls its kernel has checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Visibility {
+    /// Everything.
+    Full,
+    /// User and group only: the mount has a pid namespace of its own.
+    NoThread,
+    /// The thread only, unless it creates an inode: the mount can be ID-mapped.
+    Mapped,
+}
+
+/// Part of a block to be moved.
+#[derive(Debug, Clone)]
+struct Piece {
+    blkno: Option<BlockNo>,
+    within: Range<usize>,
+    fresh: bool,
+    direction: Direction,
+    epochs: Option<Epochs>,
+}
+
+/// A request at work.
+struct Running {
+    call: Call,
+    /// Bytes written so far.
+    moved: usize,
+    /// Bytes read so far.
+    read: Vec<u8>,
+    pieces: VecDeque<Piece>,
+    /// A transfer is under way, and how it has gone so far.
+    moving: Option<Result<(), IoError>>,
+    /// A block request of it is at the disk.
+    at_disk: bool,
+}
+
+/// Part of a block that was said to be written.
+struct Behind {
+    piece: Piece,
+    bytes: Vec<u8>,
+}
+
+/// The machine's node.
+pub struct Platform {
+    /// The mount.
+    pub mount: Mount<'static>,
+    lent: Vec<&'static mut [u8]>,
+    buffers: Vec<&'static mut Block>,
+    waiting: VecDeque<(u64, Call)>,
+    running: BTreeMap<u64, Running>,
+    /// How calls have ended, until that is taken.
+    done: BTreeMap<u64, Result<Done, OpError>>,
+    /// What holds of those answers.
+    valid: BTreeMap<u64, Valid>,
+    /// What the kernel is to forget.
+    pub recalls: VecDeque<Recall>,
+    actions: VecDeque<Action<'static>>,
+    /// What is behind; the first is at the disk if it says so.
+    behind: VecDeque<Behind>,
+    is_writing: bool,
+    /// Something of it could not be written: the next flush fails.
+    is_lost: bool,
+    /// Requests of the mount that wait for what is behind.
+    after: VecDeque<BlockRequest<'static>>,
+    /// Blocks that were read, and not written from here since.
+    kept: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
+    ids: u64,
+    /// Flushes that are still to fail.
+    pub flushes_to_fail: u32,
+    /// The threads of calls that a kernel has checked.
+    threads: BTreeMap<u64, u32>,
+    /// What the mount learns of them.
+    pub visibility: Visibility,
+    /// The host's `fs.protected_regular`.
+    pub protected_regular: u8,
+}
+
+impl Platform {
+    /// Carves a mount and what lies around it.
+    ///
+    /// # Errors
+    ///
+    /// Those of the mount.
+    pub fn carve(
+        arena: &mut Arena<'static>,
+        limits: &MountLimits,
+        config: &MountConfig,
+    ) -> Result<Platform, StartError> {
+        let mut mount = Mount::carve(arena, limits, config)?;
+        mount.introduce(Instant(0), &Card::new(b"host", b"/mnt", 1));
+        let pieces = |arena: &mut Arena<'static>| -> Result<Vec<&'static mut [u8]>, ArenaFull> {
+            (0..LENT).map(|_| arena.slice(LENT_BYTES as u32, |_| 0)).collect()
+        };
+        let lent = pieces(arena)?;
+        let buffers = arena.slice(BUFFERS, |_| Block::ZERO)?.iter_mut().collect();
+        Ok(Platform {
+            mount,
+            lent,
+            buffers,
+            waiting: VecDeque::new(),
+            running: BTreeMap::new(),
+            done: BTreeMap::new(),
+            valid: BTreeMap::new(),
+            recalls: VecDeque::new(),
+            actions: VecDeque::new(),
+            behind: VecDeque::new(),
+            is_writing: false,
+            is_lost: false,
+            after: VecDeque::new(),
+            kept: BTreeMap::new(),
+            ids: 0,
+            flushes_to_fail: 0,
+            threads: BTreeMap::new(),
+            visibility: Visibility::Full,
+            protected_regular: 0,
+        })
+    }
+
+    /// What a mount is told at its start, drawn for this life.
+    #[must_use]
+    pub fn config(
+        volume: outrider_core::format::super_block::Super,
+        entropy: &mut Rng,
+    ) -> MountConfig {
+        let (mut nonce, mut secret) = ([0; 16], [0; 32]);
+        entropy.fill(&mut nonce);
+        entropy.fill(&mut secret);
+        MountConfig {
+            volume,
+            quorum: outrider_core::quorum::Timing::NORMAL,
+            net: outrider_core::net::Timing::DEFAULT,
+            timing: TIMING,
+            nonce,
+            machine: outrider_core::format::wire::greeting::Machine::default(),
+            secret,
+            read_only: false,
+        }
+    }
+
+    /// Takes a call; returns its number.
+    pub fn call(&mut self, call: Call) -> u64 {
+        self.ids += 1;
+        self.waiting.push_back((self.ids, call));
+        self.ids
+    }
+
+    /// Takes a call of this thread that a kernel has checked; returns its number.
+    pub fn call_checked(&mut self, call: Call, pid: u32) -> u64 {
+        let id = self.call(call);
+        self.threads.insert(id, pid);
+        id
+    }
+
+    fn caller(&self, id: u64, call: &Call) -> Caller {
+        let User { uid, gid, .. } = call.user;
+        let Some(pid) = self.threads.get(&id).copied() else { return Caller::new(uid, gid, 1) };
+        let removes = matches!(call.op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. });
+        match self.visibility {
+            Visibility::NoThread => Caller::checked(uid, gid, 0),
+            Visibility::Mapped if removes => {
+                Caller { mapped: true, ..Caller::checked(u32::MAX, u32::MAX, pid) }
+            }
+            Visibility::Full | Visibility::Mapped => Caller::checked(uid, gid, pid),
+        }
+    }
+
+    /// Nobody waits for a call any more. It ends soon, in this way or another.
+    pub fn interrupt(&mut self, now: Instant, id: u64) {
+        match self.waiting.iter().position(|(waiting, _)| *waiting == id) {
+            Some(at) => {
+                self.waiting.remove(at);
+                self.done.insert(id, Err(OpError::Interrupted));
+            }
+            None => self.mount.resume(now, RequestId(id), Resume::Interrupted),
+        }
+    }
+
+    /// Whether a call has ended.
+    #[must_use]
+    pub fn has_ended(&self, id: u64) -> bool {
+        self.done.contains_key(&id)
+    }
+
+    /// How a call has ended: once, when it has.
+    pub fn take(&mut self, id: u64) -> Option<Result<Done, OpError>> {
+        self.valid.remove(&id);
+        self.done.remove(&id).inspect(|_| {
+            self.threads.remove(&id);
+        })
+    }
+
+    /// What holds of the answer to a call that has ended and was not taken.
+    #[must_use]
+    pub fn valid(&self, id: u64) -> Valid {
+        self.valid.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Whether no call is waiting or at work.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.running.is_empty() && self.behind.is_empty()
+    }
+
+    /// What it is doing, for people.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let ops: Vec<_> = self.running.values().map(|at| (&at.call.op, at.moving)).collect();
+        let (state, counters) = (self.mount.state(), self.mount.counters());
+        format!("{state:?} {ops:?} {} wait, {counters:?}", self.waiting.len())
+    }
+
+    fn submit_waiting(&mut self, now: Instant) {
+        while let Some((id, call)) = self.waiting.pop_front() {
+            if self.lent.is_empty() {
+                return self.waiting.push_front((id, call));
+            }
+            let forget = matches!(call.op, Op::Forget { .. });
+            let brings = matches!(call.op, Op::Symlink { .. } | Op::Setxattr { .. });
+            let takes = matches!(
+                call.op,
+                Op::Readlink { .. }
+                    | Op::Readdir { .. }
+                    | Op::Getxattr { .. }
+                    | Op::Listxattr { .. }
+                    | Op::Query(_)
+            );
+            let lent = if brings || takes { self.lent.pop() } else { None };
+            let lent = lent.map(|buf| {
+                let len = if brings { call.data.len() } else { 0 };
+                buf[..len].copy_from_slice(&call.data[..len]);
+                Lent { buf, len }
+            });
+            let caller = self.caller(id, &call);
+            let request = Request { caller, now: call.now, op: call.op.clone(), lent };
+            if let Err(request) = self.mount.submit(now, RequestId(id), request) {
+                self.lent.extend(request.lent.map(|lent| lent.buf));
+                match self.mount.state() {
+                    MountState::Joining | MountState::Mounted | MountState::Suspended => {
+                        return self.waiting.push_front((id, call));
+                    }
+                    MountState::Leaving
+                    | MountState::Left
+                    | MountState::Evicted
+                    | MountState::Refused => {
+                        self.done.insert(id, Err(OpError::Io));
+                        continue;
+                    }
+                }
+            }
+            if forget {
+                self.done.insert(id, Ok(Reply::Empty.into()));
+                continue;
+            }
+            let running = Running {
+                call,
+                moved: 0,
+                read: Vec::new(),
+                pieces: VecDeque::new(),
+                moving: None,
+                at_disk: false,
+            };
+            self.running.insert(id, running);
+        }
+    }
+
+    fn take_answers(&mut self, now: Instant) -> bool {
+        let mut any = false;
+        while let Some((RequestId(id), answer)) = self.mount.poll_answer() {
+            any = true;
+            let running = self.running.get_mut(&id).expect("it is at work");
+            match answer {
+                Answer::Done { result, lent, valid } => {
+                    self.valid.insert(id, valid);
+                    let mut data = std::mem::take(&mut running.read);
+                    if let Some(lent) = lent {
+                        if matches!(result, Ok(Reply::Bytes)) {
+                            data = lent.buf[..lent.len].to_vec();
+                        }
+                        self.lent.push(lent.buf);
+                    }
+                    self.running.remove(&id);
+                    self.done.insert(id, result.map(|reply| Done { reply, data }));
+                }
+                Answer::Transfer(transfer) => {
+                    running.pieces = pieces(&transfer);
+                    running.moving = Some(Ok(()));
+                    if transfer.direction == Direction::Write {
+                        let written = running.pieces.iter().filter_map(|piece| piece.blkno);
+                        written.for_each(|blkno| drop(self.kept.remove(&blkno)));
+                    }
+                    if transfer.direction == Direction::Write && id.is_multiple_of(2) {
+                        for piece in running.pieces.drain(..) {
+                            let end = running.moved + piece.within.len();
+                            let bytes = running.call.data[running.moved..end].to_vec();
+                            running.moved = end;
+                            self.behind.push_back(Behind { piece, bytes });
+                        }
+                        self.mount.note_behind(true);
+                    }
+                }
+                Answer::Ask(caller, question) => {
+                    let user = &running.call.user;
+                    let verdict = match question {
+                        Question::ProtectedRegular(level) => {
+                            (self.protected_regular >= level).into()
+                        }
+                        _ if caller.pid == 0 || caller.mapped => Verdict::Unknown,
+                        Question::Member(gid) => user.groups.contains(&gid).into(),
+                        Question::Capable(_) | Question::CapableOver(..) => (user.uid == 0).into(),
+                    };
+                    self.mount.resume(now, RequestId(id), Resume::Verdict(question, verdict));
+                }
+            }
+        }
+        self.recalls.extend(std::iter::from_fn(|| self.mount.poll_recall()));
+        any
+    }
+
+    /// Whether something is still to be written to this block.
+    fn is_behind(&self, blkno: BlockNo) -> bool {
+        self.behind.iter().any(|behind| behind.piece.blkno == Some(blkno))
+    }
+
+    /// Whether a request of the mount must come after what is behind.
+    fn waits(&self, request: &BlockRequest<'_>) -> bool {
+        match request.op {
+            BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.is_behind(blkno),
+            BlockOp::Flush => !self.behind.is_empty(),
+        }
+    }
+
+    /// Goes on with what is behind while the mount may write, and with what waits for that. A mount
+    /// that has ended writes nothing any more.
+    fn catch_up(&mut self, now: Instant) {
+        let has_ended = matches!(
+            self.mount.state(),
+            MountState::Evicted | MountState::Refused | MountState::Left
+        );
+        if has_ended && !self.is_writing && !self.behind.is_empty() {
+            (self.is_lost, self.behind) = (true, VecDeque::new());
+            self.mount.note_behind(false);
+        }
+        if !self.is_writing
+            && self.mount.lease_end().is_some_and(|end| now < end)
+            && let Some(Behind { piece, bytes }) = self.behind.front()
+            && let Some(buffer) = self.buffers.pop()
+        {
+            let blkno = piece.blkno.expect("nobody writes to a hole");
+            let op = if piece.fresh || piece.within.len() == BLOCK_BYTES {
+                buffer.0.fill(0);
+                buffer.0[piece.within.clone()].copy_from_slice(bytes);
+                BlockOp::Write(blkno, buffer)
+            } else {
+                BlockOp::Read(blkno, buffer)
+            };
+            self.is_writing = true;
+            self.actions.push_back(Action::Block(BlockRequest { tag: TAG_BEHIND, op }));
+        }
+        for request in std::mem::take(&mut self.after) {
+            match self.waits(&request) {
+                true => self.after.push_back(request),
+                false => self.actions.push_back(Action::Block(request)),
+            }
+        }
+    }
+
+    fn on_behind(&mut self, done: Completion<'static>) {
+        let Behind { piece, bytes } = self.behind.front().expect("it is at the disk");
+        match done.op {
+            BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
+                buffer.0[piece.within.clone()].copy_from_slice(bytes);
+                let op = BlockOp::Write(blkno, buffer);
+                return self.actions.push_back(Action::Block(BlockRequest { tag: TAG_BEHIND, op }));
+            }
+            BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) => self.buffers.push(buffer),
+            BlockOp::Flush => unreachable!("it flushes nothing"),
+        }
+        self.is_lost |= done.result.is_err();
+        self.is_writing = false;
+        self.behind.pop_front();
+        self.mount.note_behind(!self.behind.is_empty());
+    }
+
+    /// Goes on with all transfers; says whether one has ended.
+    fn move_data(&mut self, now: Instant) -> bool {
+        let mut ended = false;
+        let behind: BTreeSet<BlockNo> =
+            self.behind.iter().filter_map(|behind| behind.piece.blkno).collect();
+        for (id, running) in &mut self.running {
+            let Some(result) = running.moving else { continue };
+            if running.at_disk {
+                continue;
+            }
+            while let Some(piece) = running.pieces.front()
+                && piece.blkno.is_none()
+            {
+                let len = piece.within.len();
+                running.read.resize(running.read.len() + len, 0);
+                running.pieces.pop_front();
+            }
+            let Some(piece) = running.pieces.front().filter(|_| result.is_ok()) else {
+                running.pieces.clear();
+                running.moving = None;
+                self.mount.resume(now, RequestId(*id), Resume::Transferred(result));
+                ended = true;
+                continue;
+            };
+            let blkno = piece.blkno.expect("holes were passed");
+            if behind.contains(&blkno) {
+                continue;
+            }
+            let Some(buffer) = self.buffers.pop() else { continue };
+            let whole = piece.fresh || piece.within.len() == BLOCK_BYTES;
+            let op = if piece.direction == Direction::Write && whole {
+                buffer.0.fill(0);
+                fill(running, buffer);
+                BlockOp::Write(blkno, buffer)
+            } else {
+                BlockOp::Read(blkno, buffer)
+            };
+            running.at_disk = true;
+            let tag = Tag(TAG_BASE + id);
+            self.actions.push_back(Action::Block(BlockRequest { tag, op }));
+        }
+        ended
+    }
+
+    fn on_data(&mut self, done: Completion<'static>) {
+        let id = done.tag.0 - TAG_BASE;
+        let running = self.running.get_mut(&id).expect("it is at work");
+        running.at_disk = false;
+        let piece = running.pieces.front().cloned().expect("it is being moved");
+        match done.op {
+            BlockOp::Read(blkno, buffer) => {
+                if piece.direction == Direction::Write && done.result.is_ok() {
+                    fill(running, buffer);
+                    running.at_disk = true;
+                    let op = BlockOp::Write(blkno, buffer);
+                    let request = BlockRequest { tag: done.tag, op };
+                    return self.actions.push_back(Action::Block(request));
+                }
+                if let Some(Epochs { since, now }) = piece.epochs.filter(|_| done.result.is_ok()) {
+                    match self.kept.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
+                        Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
+                        None => drop(self.kept.insert(blkno, (now, buffer.0.to_vec()))),
+                    }
+                }
+                running.read.extend_from_slice(&buffer.0[piece.within.clone()]);
+                self.buffers.push(buffer);
+            }
+            BlockOp::Write(_, buffer) => {
+                running.moved += piece.within.len();
+                self.buffers.push(buffer);
+            }
+            BlockOp::Flush => unreachable!("it flushes nothing"),
+        }
+        running.pieces.pop_front();
+        if let Err(error) = done.result {
+            running.moving = Some(Err(error));
+        }
+    }
+}
+
+/// Puts the next bytes of a write into a block.
+fn fill(running: &Running, block: &mut Block) {
+    let piece = running.pieces.front().expect("it is being moved");
+    let bytes = &running.call.data[running.moved..][..piece.within.len()];
+    block.0[piece.within.clone()].copy_from_slice(bytes);
+}
+
+/// A transfer block by block.
+fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
+    let mut pieces = VecDeque::new();
+    let block = BLOCK_BYTES as u64;
+    for Stretch { at, len, place } in &transfer.stretches {
+        let (mut from, end) = (*at, at + u64::from(*len));
+        while from < end {
+            let start = (from % block) as usize;
+            let count = (BLOCK_BYTES - start).min((end - from) as usize);
+            let index = from / block - at / block;
+            let (blkno, fresh) = match place {
+                Place::Hole => (None, false),
+                Place::Blocks(first) => (Some(BlockNo(first.0 + index)), false),
+                Place::Fresh(first) => (Some(BlockNo(first.0 + index)), true),
+            };
+            let (direction, epochs) = (transfer.direction, transfer.epochs);
+            pieces.push_back(Piece {
+                blkno,
+                within: start..start + count,
+                fresh,
+                direction,
+                epochs,
+            });
+            from += count as u64;
+        }
+    }
+    pieces
+}
+
+impl Node<'static> for Platform {
+    fn handle(&mut self, now: Instant, event: Event<'static>) {
+        match event {
+            Event::Completed(done) if done.tag == TAG_BEHIND => self.on_behind(done),
+            Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(done),
+            Event::Completed(done)
+                if matches!(done.op, BlockOp::Flush)
+                    && (self.flushes_to_fail > 0 || self.is_lost) =>
+            {
+                if !std::mem::take(&mut self.is_lost) {
+                    self.flushes_to_fail -= 1;
+                }
+                let done = Completion { result: Err(IoError::Device), ..done };
+                self.mount.handle(now, Event::Completed(done));
+            }
+            event => self.mount.handle(now, event),
+        }
+    }
+
+    fn step(&mut self, now: Instant) -> More {
+        self.submit_waiting(now);
+        let mut more = self.mount.step(now);
+        if self.take_answers(now) | self.move_data(now) {
+            more = More::Yes;
+        }
+        self.catch_up(now);
+        more
+    }
+
+    fn poll_action(&mut self) -> Option<Action<'static>> {
+        let mut action = self.mount.poll_action();
+        while let Some(Action::Block(request)) =
+            action.take_if(|action| matches!(action, Action::Block(request) if self.waits(request)))
+        {
+            self.after.push_back(request);
+            action = self.mount.poll_action();
+        }
+        let action = action.or_else(|| self.actions.pop_front());
+        if let Some(Action::Block(BlockRequest { op, .. })) = &action {
+            let writes = !matches!(op, BlockOp::Read(..));
+            assert!(!writes || !self.mount.config().read_only, "a read-only mount writes");
+        }
+        action
+    }
+
+    fn poll_timeout(&self) -> Option<Instant> {
+        self.mount.poll_timeout()
+    }
+
+    fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
+        self.mount.recv_space(stream)
+    }
+
+    fn send_bytes(&self, stream: StreamId) -> &[u8] {
+        self.mount.send_bytes(stream)
+    }
+}

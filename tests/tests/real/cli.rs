@@ -1,0 +1,16 @@
+//! The commands of the program.
+
+pub(crate) mod check_live;
+pub(crate) mod debug_log;
+pub(crate) mod errors;
+pub(crate) mod health;
+pub(crate) mod json;
+pub(crate) mod metrics;
+pub(crate) mod mount_helpers;
+pub(crate) mod named_volume;
+pub(crate) mod odd_names;
+pub(crate) mod offline;
+pub(crate) mod remount;
+pub(crate) mod server;
+pub(crate) mod snapshots;
+pub(crate) mod tune;

@@ -1,0 +1,6 @@
+//! Two mounts of one volume see each other's changes.
+
+pub(crate) mod changes;
+pub(crate) mod feeds;
+pub(crate) mod pages;
+pub(crate) mod shared_directory;

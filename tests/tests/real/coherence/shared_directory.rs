@@ -1,0 +1,220 @@
+//! Two mounts in one directory, whose kernels go by what they were told: nobody sees what was so
+//! before the last change.
+//!
+//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::process::until;
+use crate::volume::Volume;
+use outrider_hosted::sys::mountinfo::READABLE;
+use rustix::fs::{AtFlags, StatxFlags, fgetxattr, fstat, statx};
+use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const FILES: u64 = 3;
+/// Longer than anything is believed.
+const TIME: Duration = Duration::from_secs(5);
+/// What no change may take: a lock that hangs until its time is over is noticed.
+const LONG: Duration = Duration::from_secs(60);
+
+/// A file that one thread changes and others look at, by one of two names.
+#[derive(Default)]
+struct Changing {
+    /// Odd while it is being changed.
+    version: AtomicU64,
+    /// Which name it has, its inode and its permissions.
+    is: Mutex<Option<(u64, u64, u32)>>,
+}
+
+/// Numbers that look random, from this one on.
+fn random(seed: &mut u64) -> u64 {
+    *seed ^= *seed << 13;
+    *seed ^= *seed >> 7;
+    *seed ^= *seed << 17;
+    *seed >> 11
+}
+
+fn path(dir: &Path, file: u64, name: u64) -> PathBuf {
+    dir.join(format!("file-{file}-{name}"))
+}
+
+fn look(path: &Path) -> Option<(u64, u32)> {
+    match fs::metadata(path) {
+        Ok(found) => Some((found.ino(), found.mode() & 0o777)),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => panic!("{}: {error}", path.display()),
+    }
+}
+
+/// Changes a file through one mount and the other, with pauses in which things come to be believed.
+fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool) -> u64 {
+    let (mut seed, mut changes) = (file + 1, 0);
+    while !over.load(Ordering::SeqCst) {
+        let dir = &dirs[(random(&mut seed) % 2) as usize];
+        changing.version.fetch_add(1, Ordering::SeqCst);
+        let began = Instant::now();
+        let is = *changing.is.lock().unwrap();
+        let is = match (is, random(&mut seed) % 4) {
+            (None, _) => {
+                let made = File::create(path(dir, file, 0)).unwrap().metadata().unwrap();
+                Some((0, made.ino(), made.mode() & 0o777))
+            }
+            (Some((name, _, _)), 0) => {
+                fs::remove_file(path(dir, file, name)).unwrap();
+                None
+            }
+            (Some((name, ino, _)), 1) => {
+                let mode = 0o600 + (random(&mut seed) % 0o100) as u32;
+                fs::set_permissions(path(dir, file, name), Permissions::from_mode(mode)).unwrap();
+                Some((name, ino, mode))
+            }
+            (Some((name, ino, mode)), _) => {
+                fs::rename(path(dir, file, name), path(dir, file, 1 - name)).unwrap();
+                Some((1 - name, ino, mode))
+            }
+        };
+        assert!(began.elapsed() < LONG, "a change took {:?}", began.elapsed());
+        *changing.is.lock().unwrap() = is;
+        changing.version.fetch_add(1, Ordering::SeqCst);
+        changes += 1;
+        thread::sleep(Duration::from_millis(random(&mut seed) % 200));
+    }
+    changes
+}
+
+/// Looks at all files through one mount, and counts the looks during which nothing changed.
+fn watch(dir: &Path, all: &[Changing], over: &AtomicBool) -> u64 {
+    let (mut seed, mut looks) = (dir.as_os_str().len() as u64 + 77, 0);
+    while !over.load(Ordering::SeqCst) {
+        let (file, name) = (random(&mut seed) % FILES, random(&mut seed) % 2);
+        let changing = &all[file as usize];
+        let version = changing.version.load(Ordering::SeqCst);
+        if version % 2 == 1 {
+            thread::yield_now();
+            continue;
+        }
+        let is = *changing.is.lock().unwrap();
+        let found = look(&path(dir, file, name));
+        if changing.version.load(Ordering::SeqCst) == version {
+            let expected = is.filter(|(at, _, _)| *at == name).map(|(_, ino, mode)| (ino, mode));
+            assert_eq!(found, expected, "file {file} by name {name} in {}", dir.display());
+            looks += 1;
+        }
+    }
+    looks
+}
+
+#[test]
+fn what_one_mount_changes_the_other_sees_at_once() {
+    let Some(volume) = Volume::make("256M") else { return };
+    let _server = volume.serve();
+    let (one, at_one) = volume.mount_with("one", "cache");
+    let (other, at_other) = volume.mount_with("other", "cache");
+    let dirs = [at_one.join("shared"), at_other.join("shared")];
+    fs::create_dir(&dirs[0]).unwrap();
+    let all: Vec<Changing> = (0..FILES).map(|_| Changing::default()).collect();
+    let over = AtomicBool::new(false);
+    let (changes, looks) = thread::scope(|scope| {
+        let (all, over, dirs) = (&all, &over, &dirs);
+        let changers = all.iter().zip(0..);
+        let changers = changers.map(|(at, file)| scope.spawn(move || change(dirs, file, at, over)));
+        let changers: Vec<_> = changers.collect();
+        let watchers: Vec<_> =
+            dirs.iter().map(|dir| scope.spawn(move || watch(dir, all, over))).collect();
+        let end = Instant::now() + TIME;
+        while Instant::now() < end && !changers.iter().any(|changer| changer.is_finished()) {
+            thread::sleep(Duration::from_millis(20));
+        }
+        over.store(true, Ordering::SeqCst);
+        let sum = |threads: Vec<thread::ScopedJoinHandle<'_, u64>>| {
+            threads.into_iter().map(|thread| thread.join().unwrap()).sum::<u64>()
+        };
+        (sum(changers), sum(watchers))
+    });
+    assert!(changes > FILES && looks > 100, "{changes} changes, {looks} looks");
+    one.stop();
+    other.stop();
+    volume.check();
+}
+
+#[test]
+fn what_is_mounted_below_stays_when_another_host_changes_something_beside_it() {
+    let Some(volume) = Volume::make("256M") else { return };
+    let _server = volume.serve();
+    let (one, at_one) = volume.mount_with("one", "cache");
+    let (other, at_other) = volume.mount_with("other", "cache");
+    let below = at_one.join("below");
+    fs::create_dir(&below).unwrap();
+    let tmpfs = Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&below).status().unwrap();
+    assert!(tmpfs.success());
+    fs::write(below.join("there"), "x").unwrap();
+    for round in 0..3 {
+        thread::sleep(Duration::from_millis(150));
+        assert!(below.join("there").exists(), "unmounted in round {round}");
+        fs::write(at_other.join(format!("beside-{round}")), "x").unwrap();
+        assert!(at_one.join(format!("beside-{round}")).exists());
+    }
+    let stays = below.join("there").exists();
+    assert!(Command::new("umount").arg(&below).status().unwrap().success());
+    assert!(stays);
+    one.stop();
+    other.stop();
+}
+
+#[test]
+fn a_rename_during_a_long_recall_does_not_end_it() {
+    let Some(volume) = Volume::make("256M") else { return };
+    let _server = volume.serve();
+    let (one, here) = volume.mount("one");
+    let (other, there) = volume.mount("other");
+    let [to, fro] = ["to", "fro"].map(|name| here.join(name));
+    let dir = File::open(&there).unwrap();
+    File::create(&to).unwrap();
+    thread::sleep(Duration::from_millis(500));
+    assert!((0..20_000).all(|name| look(&path(&here, 0, name)).is_none()));
+    let last = 19_990..20_000;
+    thread::scope(|scope| {
+        let maker = scope.spawn(|| {
+            // It asks for the lock to write without having read.
+            dir.set_modified(std::time::UNIX_EPOCH).unwrap();
+            last.clone().for_each(|name| drop(File::create(path(&there, 0, name)).unwrap()));
+            last.clone().filter(|name| look(&path(&here, 0, *name)).is_none()).count()
+        });
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_millis(8) {
+            fs::rename(&to, &fro).and_then(|()| fs::rename(&fro, &to)).unwrap();
+        }
+        assert_eq!(maker.join().unwrap(), 0, "names are still believed to be missing");
+    });
+    drop(dir);
+    one.stop();
+    other.stop();
+}
+
+#[test]
+fn nothing_is_believed_when_the_mount_knows_that_its_lease_is_over() {
+    let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
+    let mut server = volume.serve();
+    let (_mount, at) = volume.mount_with("at", "noserver=eio:3");
+    let root = File::open(at).unwrap();
+    let anew = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    let ask = || statx(&root, "", anew, StatxFlags::BASIC_STATS);
+    server.kill();
+    thread::scope(|scope| {
+        scope.spawn(|| until("it fails", || ask().err()));
+        until("the lease is over", || {
+            let mut text = [0; 8192];
+            fgetxattr(&root, format!("{READABLE}outrider.counters"), &mut text).unwrap();
+            text.starts_with(b"state.suspended").then_some(())
+        });
+        thread::sleep(Duration::from_millis(600));
+        assert!(fstat(&root).is_err());
+    });
+}

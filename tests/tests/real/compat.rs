@@ -1,0 +1,161 @@
+//! Volumes that the first released program has made open whole, for ever.
+//!
+//! `volumes/` has two of them, which `fill.py` has filled: one that everybody had left, and a copy
+//! of the same while its server and a mount were at work. `first.list` is what `list.py` said of
+//! both then. They are never made anew.
+//!
+//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::failure::journals::has_journal;
+use crate::posix::acls::{ACCESS, shared_with_1234};
+use crate::posix::chattr::chattr;
+use crate::process::{program, unused_port};
+use crate::volume::Volume;
+use outrider_core::format::super_block::INCOMPAT_JOURNALS;
+use rustix::fs::{FallocateFlags, IFlags, XattrFlags, fallocate, getxattr, setxattr};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+
+/// Both are the same volume to this host, which lets one server at a time use it.
+static VOLUME: Mutex<()> = Mutex::new(());
+
+fn volumes() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("volumes")
+}
+
+/// The volume that is packed in this file.
+fn unpacked(name: &str) -> Option<Volume> {
+    let volume = Volume::empty()?;
+    let unpack =
+        "import lzma, shutil, sys; shutil.copyfileobj(lzma.open(sys.argv[1]), sys.stdout.buffer)";
+    let mut python = Command::new("python3");
+    python.args(["-c", unpack]).arg(volumes().join(name));
+    python.stdout(File::create(volume.device()).unwrap());
+    assert!(python.status().unwrap().success());
+    Some(volume)
+}
+
+/// Runs the program on the volume.
+fn outrider(volume: &Volume, args: &[&str]) {
+    let output = Command::new(program()).args(args).arg(volume.device()).output().unwrap();
+    assert!(output.status.success(), "{args:?}: {output:?}");
+}
+
+/// All is there as it was.
+fn shows_what_it_held(at: &Path) {
+    let listed = Command::new("python3").arg(volumes().join("list.py")).arg(at).output().unwrap();
+    let (listed, wanted) = (
+        String::from_utf8(listed.stdout).unwrap(),
+        fs::read_to_string(volumes().join("first.list")).unwrap(),
+    );
+    assert!(wanted.lines().count() > 400);
+    for (found, wanted) in listed.lines().zip(wanted.lines()) {
+        assert_eq!(found, wanted);
+    }
+    assert_eq!(listed.lines().count(), wanted.lines().count());
+}
+
+/// The same, and it can be changed, and is whole afterwards.
+fn holds_what_it_held(volume: &Volume) {
+    let (mount, at) = volume.mount("at");
+    shows_what_it_held(&at);
+    fs::write(at.join("dir/deep/new"), "new").unwrap();
+    fs::remove_dir_all(at.join("many")).unwrap();
+    assert_eq!(fs::read(at.join("dir/deep/new")).unwrap(), b"new");
+    mount.stop();
+}
+
+#[test]
+fn a_volume_of_the_first_format_opens_unchanged() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    outrider(&volume, &["check"]);
+    let mut server = volume.serve();
+    holds_what_it_held(&volume);
+    server.stop();
+    outrider(&volume, &["check"]);
+}
+
+#[test]
+fn a_copy_of_a_volume_of_the_first_format_in_use_opens_when_its_users_are_vouched_for() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("crashed.xz") else { return };
+    outrider(&volume, &["check"]);
+    let voter = format!("0,127.0.0.1,{}", unused_port());
+    outrider(&volume, &["tune", "-Q", &voter, "--fenced", "any"]);
+    let mut server = volume.serve();
+    let fenced = Command::new(program()).arg("fenced").arg(volume.device()).arg("1").status();
+    assert!(fenced.unwrap().success());
+    holds_what_it_held(&volume);
+    server.stop();
+    outrider(&volume, &["check"]);
+}
+
+#[test]
+fn a_copy_of_a_volume_of_the_first_format_in_use_is_read_as_it_is() {
+    let Some(volume) = unpacked("crashed.xz") else { return };
+    let before = fs::read(volume.device()).unwrap();
+    let (mount, at) = volume.mount_with("at", "snapshot");
+    shows_what_it_held(&at);
+    mount.stop();
+    assert!(fs::read(volume.device()).unwrap() == before, "it has changed");
+}
+
+/// Where a mount of a released program may be at work beside new ones, nobody may rely on lists.
+#[test]
+fn a_volume_of_before_has_lists_once_it_is_told_to() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    let listed = |expected: Result<(), Errno>| {
+        let mut server = volume.serve();
+        let (mount, at) = volume.mount("at");
+        fs::write(at.join("new"), "").unwrap();
+        let set = setxattr(at.join("new"), ACCESS, &shared_with_1234(6), XattrFlags::empty());
+        assert_eq!(set, expected);
+        let found = getxattr(at.join("new"), ACCESS, &mut [0; 100]);
+        assert_eq!(found.map(|_| ()), expected);
+        let (long, mut read) = (vec![7; 65536], vec![0; 65536]);
+        let set = setxattr(at.join("new"), "user.long", &long, XattrFlags::empty());
+        assert_eq!(set, expected.map_err(|_| Errno::TOOBIG));
+        let found = getxattr(at.join("new"), "user.long", &mut read);
+        assert_eq!(found.is_ok() && read == long, expected.is_ok());
+        let file = fs::File::create(at.join("new")).unwrap();
+        fallocate(&file, FallocateFlags::empty(), 0, 4096).unwrap();
+        assert_eq!(file.metadata().unwrap().blocks() > 0, expected.is_ok());
+        drop(file);
+        assert_eq!(chattr(&at.join("new"), IFlags::IMMUTABLE), expected);
+        mount.stop();
+        server.stop();
+        volume.check();
+    };
+    listed(Err(Errno::OPNOTSUPP));
+    outrider(&volume, &["tune", "--acls"]);
+    listed(Ok(()));
+}
+
+#[test]
+fn a_volume_of_before_has_journals_once_it_is_told_to_and_keeps_released_programs_out() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    // The released program reads this field before all others, and ends if any bit of it is set.
+    let incompat = || {
+        let mut field = [0; 8];
+        File::open(volume.device()).unwrap().read_exact_at(&mut field, 16 * 4096 + 144).unwrap();
+        u64::from_le_bytes(field)
+    };
+    for features in [0, INCOMPAT_JOURNALS] {
+        let mut server = volume.serve();
+        let (mount, at) = volume.mount("at");
+        assert_eq!((has_journal(&volume, &at), incompat()), (features != 0, features));
+        mount.stop();
+        server.stop();
+        volume.check();
+        outrider(&volume, &["tune", "--journals"]);
+    }
+}

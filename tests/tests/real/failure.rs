@@ -1,0 +1,13 @@
+//! Crashes, evictions, fencing, shutdowns, and misuse of the device.
+
+pub(crate) mod copies;
+pub(crate) mod dead_mount;
+pub(crate) mod device_reformatted;
+pub(crate) mod embedded_server;
+pub(crate) mod exclusive_open;
+pub(crate) mod fencing;
+pub(crate) mod host_locks;
+pub(crate) mod journals;
+pub(crate) mod mount_process;
+pub(crate) mod no_server;
+pub(crate) mod shutdown;

@@ -1,0 +1,16 @@
+//! Simulated clusters of servers and mounts.
+
+pub(crate) mod chaos;
+pub(crate) mod debug_trace;
+pub(crate) mod feed_stability;
+pub(crate) mod full_volume;
+pub(crate) mod leaving;
+pub(crate) mod mount;
+pub(crate) mod mount_ops;
+pub(crate) mod outage;
+pub(crate) mod permission_races;
+pub(crate) mod pitfalls;
+pub(crate) mod scale;
+pub(crate) mod scripted;
+pub(crate) mod server;
+pub(crate) mod voters;

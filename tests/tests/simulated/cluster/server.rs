@@ -1,0 +1,148 @@
+//! The metadata server among faults: a few seeds, each run twice; and one that is stopped.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use outrider_core::format::run::SEGMENT_BLOCKS;
+use outrider_core::server::{Counters, Server};
+use outrider_hal::Instant;
+use outrider_tests::scenario::server::{BLOCKS, SCENARIO, SERVERS, quiet, unanswered};
+use outrider_tests::sim::time::{MILLI, MINUTE, SECOND};
+use outrider_tests::sim::trace::HostId;
+use outrider_tests::sim::world::World;
+use std::collections::BTreeMap;
+
+#[test]
+fn every_commit_passes_the_census_and_every_mount_gets_home() {
+    let mut work: BTreeMap<&str, u64> = BTreeMap::new();
+    for seed in 24..36 {
+        let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
+        assert_eq!(report.violation, None, "seed {seed}");
+        let again = SCENARIO.run(&mut (SCENARIO.world)(seed));
+        assert_eq!(report.hash, again.hash, "seed {seed}");
+        for (what, count) in report.work {
+            *work.entry(what).or_default() += count;
+        }
+    }
+    println!("{work:?}");
+    for (what, least) in [
+        ("commits confirmed", 1000),
+        ("terms served", 40),
+        ("transactions answered", 800),
+        ("farewells answered", 70),
+        ("requests dropped", 5),
+        ("terms lost", 5),
+        ("evictions begun", 10),
+        ("locks granted", 1000),
+        ("locks reported", 5),
+        ("inodes unused", 50),
+        ("merges", 300),
+        ("compactions by clients", 200),
+        ("compactions refused", 5),
+        ("compactions rejected", 5),
+        ("runs moved down", 20),
+        ("readings of all items", 300),
+    ] {
+        assert!(work[what] >= least, "too little was done to prove anything: {what}");
+    }
+}
+
+#[test]
+fn mounts_that_say_nothing_of_what_they_merge_hold_nobody_up_for_long() {
+    let report = SCENARIO.run(&mut unanswered(1));
+    assert_eq!(report.violation, None);
+    let work: BTreeMap<&str, u64> = report.work.into_iter().collect();
+    assert!(work["compactions asked for"] > 0 && work["requests held"] > 0, "{work:?}");
+    assert_eq!(work["compactions by clients"], 0);
+}
+
+/// What a server has begun by itself: merges, blocks written for them, clients asked for one, and
+/// evictions.
+fn begun(server: &Server<'_>) -> [u64; 4] {
+    let Counters { merging, evictions, .. } = server.counters();
+    [merging.merges, merging.blocks, merging.asked, evictions]
+}
+
+#[test]
+fn a_server_that_is_stopped_lets_go_of_its_slot_and_another_leads() {
+    let serves = |world: &World, host| {
+        world.guest::<Server<'_>>(host).is_some_and(|server| server.serving().is_some())
+    };
+    let (mut stopped, mut took_over, mut still) = (0, 0, 0);
+    for seed in 0..10 {
+        let mut world = (SCENARIO.world)(seed);
+        let servers = || (0..SERVERS).map(HostId);
+        // One that has merged has more to merge.
+        let is_busy = |world: &World, host| {
+            let merged = |server: &Server<'_>| server.counters().merging.merges > 0;
+            serves(world, host) && world.guest::<Server<'_>>(host).is_some_and(merged)
+        };
+        let any = |world: &World| servers().any(|host| is_busy(world, host));
+        // Here faults don't end, so they may keep everybody from leading; that somebody does when
+        // they have ended, the scenario demands of every seed.
+        if !world.run_until(MINUTE, any).unwrap() {
+            continue;
+        }
+        let first = servers().find(|host| is_busy(&world, *host)).unwrap();
+        let boots = world.boots(first);
+        let stop = |server: &mut Server<'_>, _: Instant| {
+            server.stop();
+            begun(server)
+        };
+        let Some(at_stop) = world.with(first, stop) else { continue };
+        let is_stopped =
+            |world: &World| world.guest::<Server<'_>>(first).is_some_and(|server| server.is_over());
+        let over = |world: &World| is_stopped(world) || world.boots(first) > boots;
+        assert_eq!(world.run_until(MINUTE, over), Ok(true), "seed {seed}");
+        // From then on, unless it has crashed.
+        let stands_still = |world: &World| {
+            let same = world.guest::<Server<'_>>(first).filter(|_| world.boots(first) == boots);
+            same.is_some_and(|server| {
+                assert!(!serves(world, first), "seed {seed}");
+                assert!(!world.disk().is_writing(first), "seed {seed}");
+                assert_eq!(begun(server), at_stop, "seed {seed}");
+                true
+            })
+        };
+        stopped += u32::from(stands_still(&world));
+        let other = |world: &World| servers().any(|host| host != first && serves(world, host));
+        took_over += u32::from(world.run_until(MINUTE, other).unwrap());
+        still += u32::from(stands_still(&world));
+    }
+    assert!(stopped >= 5 && took_over >= 5, "{stopped} stopped, {took_over} took over");
+    assert!(still >= 3, "{still} were there to the end");
+}
+
+/// The cursor for space of runs in the newest root of whoever serves, and who that is.
+fn cursor(world: &World) -> Option<(HostId, u64)> {
+    (0..SERVERS).map(HostId).find_map(|host| {
+        let server = world.guest::<Server<'_>>(host)?;
+        server.serving()?;
+        Some((host, server.store().root()?.fields().cursor.get()))
+    })
+}
+
+#[test]
+fn space_for_runs_is_taken_in_turn_under_each_leader() {
+    let mut world = quiet(4, &[]);
+    let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
+    for turn in 1..=600 {
+        assert_eq!(world.run_until(100 * MILLI, |_| false), Ok(false));
+        let Some((leader, at)) = cursor(&world) else { continue };
+        // The first lap ends where the volume does. In later ones, what is free next to runs that
+        // have stayed may be too short for what is wanted.
+        if at < last {
+            assert!(back > 0 || last + SEGMENT_BLOCKS > BLOCKS, "back from {last} to {at}");
+            back += 1;
+        }
+        onward += u32::from(at > last && back == 0);
+        last = at;
+        if turn % 100 == 0 {
+            leaders += 1;
+            world.crash(leader);
+            assert_eq!(world.run_until(10 * SECOND, |world| cursor(world).is_some()), Ok(true));
+            let (_, inherited) = cursor(&world).unwrap();
+            assert!((last..last + SEGMENT_BLOCKS).contains(&inherited), "{last}, {inherited}");
+            world.boot(leader);
+        }
+    }
+    assert!(onward > 50 && back > 0 && leaders > 3, "{onward}, {back}, {leaders} leaders");
+}

@@ -1,0 +1,6 @@
+//! Volumes in memory: corruption, power cuts, `check`, and a second reader.
+
+pub(crate) mod check_findings;
+pub(crate) mod corruption;
+pub(crate) mod power_cuts;
+pub(crate) mod second_reader;

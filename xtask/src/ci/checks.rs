@@ -1,0 +1,127 @@
+//! All that is not a test: format, lints, documents, the proofs that the core needs neither std nor
+//! an allocator, the image, and short runs of the simulator and the fuzzers.
+
+use crate::ci::gate::Timetable;
+use crate::image::{self, PACKAGE};
+use crate::package;
+use crate::stress::fuzz;
+use crate::tools::{Failure, Tools, build_test_program, cargo, output, root, succeed, target};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// Crates that must do without std and without an allocator, with everything they depend on.
+const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
+
+/// What is simulated, each seed twice: the scenario, and how many seeds of it. Those of whole
+/// clusters take a hundred times as long as the others; `cargo xtask nightly` runs hundreds.
+const SMOKE: [(&str, &str); 5] =
+    [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40"), ("coherence", "4")];
+
+/// How long each decoder is fed.
+const FUZZ_SECONDS: u64 = 3;
+
+/// Runs all checks; the first that fails ends it.
+pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
+    let times = Timetable::default();
+    // `cargo xtask test` runs these with all others.
+    let mut tidy = cargo();
+    tidy.args(["test", "--quiet", "--workspace", "--test", "tidy"]);
+    let done = times.time("tidiness", || succeed("the tidy test", &mut tidy));
+    let done = done.and_then(|()| check(tools, &times));
+    times.print();
+    done
+}
+
+/// The same, and notes what took how long.
+pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
+    times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
+    times.time("lints", lint)?;
+    times.time("documents", document)?;
+    for package in BARE {
+        check_features(package)?;
+    }
+    for dir in ["hal", "core", "unikernel"] {
+        check_no_std(&root().join(dir).join("src"))?;
+    }
+    times.time("audit of the image", image::run)?;
+    times.time("the package", || package::check(tools))?;
+    // The one that was built with the tests is fast enough, and building another takes longer.
+    let sim = build_test_program("sim")?;
+    for (scenario, seeds) in SMOKE {
+        let mut smoke = Command::new(&sim);
+        smoke.args(["--scenario", scenario, "--seeds", seeds, "--twice", "--jobs", "2"]);
+        times.time(&format!("simulation of {scenario}"), || succeed("sim", &mut smoke))?;
+    }
+    times.time("fuzzing", || fuzz::run(&fuzz::Options::short(FUZZ_SECONDS)))
+}
+
+/// Cargo, with a folder of its own for what it makes only to look at: neither does it wait for who
+/// builds and runs tests, nor these for it.
+fn looking() -> Command {
+    let mut command = cargo();
+    command.env("CARGO_TARGET_DIR", target().join("lints"));
+    command
+}
+
+fn lint() -> Result<(), Failure> {
+    let clippy = ["clippy", "--quiet"];
+    let deny = ["--", "-D", "warnings"];
+    succeed("cargo clippy", looking().args(clippy).arg("--all-targets").args(deny))?;
+    // What both are made of has been looked at.
+    let own = ["--no-deps", "--package", PACKAGE];
+    let mut tests = looking();
+    tests.args(clippy).args(own).arg("--tests").args(deny);
+    succeed("cargo clippy of the image's tests", &mut tests)?;
+    let mut image = looking();
+    bare(&mut image).args(clippy).args(own).args(["--lib", "--bins"]).args(deny);
+    succeed("cargo clippy of the image", &mut image)
+}
+
+fn document() -> Result<(), Failure> {
+    let doc = ["doc", "--quiet", "--no-deps"];
+    let deny = ("RUSTDOCFLAGS", "-D warnings");
+    succeed("cargo doc", looking().args(doc).env(deny.0, deny.1))?;
+    let mut image = looking();
+    let image = bare(&mut image).args(doc).args(IMAGE).env(deny.0, deny.1);
+    succeed("cargo doc of the image", image)
+}
+
+const IMAGE: [&str; 2] = ["--package", PACKAGE];
+
+/// Without an operating system nothing unwinds, whatever is said of other programs.
+fn bare(command: &mut Command) -> &mut Command {
+    command.env("CARGO_PROFILE_DEV_PANIC", "abort")
+}
+
+/// No crate that this one links has its feature `std` or `alloc` on.
+fn check_features(package: &str) -> Result<(), Failure> {
+    let what = format!("the dependencies of {package}");
+    let mut command = cargo();
+    command.args(["tree", "--package", package, "--edges", "normal,no-proc-macro"]);
+    command.args(["--prefix", "none", "--format", "{p} features:{f}"]);
+    let tree = output(&what, &mut command)?;
+    if !tree.contains("outrider-hal") {
+        return Err(Failure(format!("{what} are not what this check expects:\n{tree}")));
+    }
+    for line in tree.lines() {
+        let (name, features) = line.split_once(" features:").unwrap_or((line, ""));
+        let features = features.trim_end_matches(" (*)");
+        if let Some(feature) = features.split(',').find(|f| matches!(*f, "std" | "alloc")) {
+            return Err(Failure(format!("{package} uses {name} with the feature {feature}")));
+        }
+    }
+    Ok(())
+}
+
+/// The crate says `#![no_std]`. That its sources name neither std nor alloc outside tests is the
+/// tidy test's to see, and that none is linked the image's audit's.
+fn check_no_std(dir: &Path) -> Result<(), Failure> {
+    let lib = dir.join("lib.rs");
+    let text =
+        fs::read_to_string(&lib).map_err(|error| Failure(format!("{}: {error}", lib.display())))?;
+    match text.contains("#![no_std]") {
+        true => Ok(()),
+        false => Err(Failure(format!("{} is not #![no_std]", dir.display()))),
+    }
+}
