@@ -33,14 +33,10 @@ mod umount;
 mod walk_inodes;
 mod watchdog;
 
+use crate::failure::Failure;
 use clap::{Parser, Subcommand};
 use outrider_core::error::Corruption;
 use std::path::PathBuf;
-
-/// Status of a command line that isn't understood.
-pub(crate) const USAGE: u8 = 2;
-/// The same for `check`, as fsck(8) has it.
-pub(crate) const FSCK_USAGE: u8 = 16;
 
 /// A cluster file system on one shared block device.
 #[derive(Debug, Parser)]
@@ -104,22 +100,6 @@ impl Command {
         "completions",
         "man",
     ];
-}
-
-/// Why a command ended.
-#[derive(Debug)]
-pub(crate) struct Failure {
-    /// The status of the process.
-    pub(crate) status: u8,
-    /// One line for people, with what to do.
-    pub(crate) what: String,
-}
-
-impl Failure {
-    /// With the usual status.
-    pub(crate) fn new(what: impl Into<String>) -> Failure {
-        Failure { status: 1, what: what.into() }
-    }
 }
 
 impl Command {

@@ -12,11 +12,13 @@
 mod admin;
 mod cli;
 mod daemon;
+mod failure;
 mod volume;
 
+use crate::failure::{Failure, USAGE};
 use clap::Parser;
 use clap::error::ErrorKind;
-use cli::{Command, Failure, Program, USAGE, output};
+use cli::{Command, Program, output};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use std::ffi::OsString;
@@ -149,5 +151,5 @@ fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let gap = if missing.is_empty() { "" } else { " " };
     let what = plain(what);
     eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
-    if shown == "check" { cli::FSCK_USAGE } else { USAGE }
+    if shown == "check" { failure::FSCK_USAGE } else { USAGE }
 }

@@ -10,7 +10,7 @@
 //!
 //! What this module deliberately doesn't know: what is done with the answer.
 
-use crate::cli::Failure;
+use crate::failure::Failure;
 use crate::volume::device::{Image, system};
 use outrider_core::arena::Arena;
 use outrider_core::format::layout::QUORUM_BLKNO;

@@ -2,7 +2,7 @@
 //!
 //! What this module deliberately doesn't know: what the names and values mean.
 
-use crate::cli::Failure;
+use crate::failure::Failure;
 use crate::volume::device::system;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_hosted::mount::TRUSTED;

@@ -7,9 +7,10 @@
 //! * It keeps nothing but its place.
 
 use super::ino_path::paths;
+use super::output;
 use super::walk_inodes::parse_last;
-use super::{Failure, output};
 use crate::admin::virtual_xattr::{mount_of, senseless, value};
+use crate::failure::Failure;
 use clap::Args;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::query::{Feed, Page, Position};

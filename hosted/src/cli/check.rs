@@ -15,8 +15,9 @@
 
 use super::print::Volume;
 use super::progress::Progress;
-use super::{FSCK_USAGE, Failure, findings, output};
+use super::{findings, output};
 use crate::admin::pin::Pinning;
+use crate::failure::{FSCK_USAGE, Failure};
 use crate::volume::device::{Image, carved, drive};
 use crate::volume::journals::{self, Journal};
 use clap::Args;

@@ -1,7 +1,8 @@
 //! `outrider counters`: what a mount has done.
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, text};
+use crate::failure::Failure;
 use clap::Args;
 use outrider_hosted::mount::COUNTERS_XATTR;
 use serde_json::{Map, Value};

@@ -2,8 +2,9 @@
 //!
 //! What this module deliberately doesn't know: what is kept back, and for what.
 
-use super::{Failure, output, size};
+use super::{output, size};
 use crate::admin::connection::{self, Asking, Target};
+use crate::failure::Failure;
 use crate::volume::device::{Image, system};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;

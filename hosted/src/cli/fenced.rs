@@ -6,8 +6,8 @@
 //!
 //! What this module deliberately doesn't know: what the server does with the word.
 
-use super::Failure;
 use crate::admin::connection::{self, Target};
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use clap::Args;
 use outrider_core::format::ClientId;

@@ -1,7 +1,8 @@
 //! `outrider ino-path`: the paths of an inode.
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::virtual_xattr::{asked, mount_of, senseless, value};
+use crate::failure::Failure;
 use clap::Args;
 use outrider_core::client::op::query::{Link, Path};
 use outrider_core::format::Ino;

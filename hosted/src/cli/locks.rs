@@ -3,8 +3,9 @@
 
 mod holders;
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, text};
+use crate::failure::Failure;
 use clap::Args;
 use outrider_hosted::mount::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use serde_json::{Value, json};

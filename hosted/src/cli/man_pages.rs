@@ -1,6 +1,7 @@
 //! `outrider completions` and `outrider man`: what is made from the commands' own descriptions.
 
-use super::{Failure, Program};
+use super::Program;
+use crate::failure::Failure;
 use crate::volume::device::system;
 use clap::{Args, CommandFactory};
 use std::path::PathBuf;

@@ -11,9 +11,10 @@
 mod mount_metrics;
 mod page;
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::Answer;
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use clap::Args;
 pub(crate) use mount_metrics::Told;

@@ -6,7 +6,8 @@
 //! * A device that holds anything is refused, unless told otherwise; one whose volume a server
 //!   uses, unless told so twice.
 
-use super::{Failure, USAGE, size};
+use super::size;
+use crate::failure::{Failure, USAGE};
 use crate::volume::device::{Image, carved, drive, system};
 use crate::volume::exclusive::acquire::open_alone;
 use crate::volume::exclusive::in_use;

@@ -6,7 +6,7 @@
 //! * What is put out is text, whatever names are in it.
 //! * A reader that goes away early ends the program quietly.
 
-use super::Failure;
+use crate::failure::Failure;
 use outrider_hosted::sys::escape::{plain, plain_lines};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::Value;

@@ -9,8 +9,9 @@
 pub(crate) mod items;
 
 use super::mkfs::show_uuid;
-use super::{Failure, USAGE, corruption, output, size};
+use super::{corruption, output, size};
 use crate::admin::pin::Pinning;
+use crate::failure::{Failure, USAGE};
 use crate::volume::device::Image;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::journals;

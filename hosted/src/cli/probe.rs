@@ -10,7 +10,8 @@
 //! What this module deliberately doesn't know: what udev does with it, which the rule says.
 
 use super::mkfs::show_uuid;
-use super::{Failure, output, size};
+use super::{output, size};
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;

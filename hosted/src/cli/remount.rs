@@ -7,7 +7,7 @@
 //!
 //! What this module deliberately doesn't know: how mounts are made.
 
-use super::Failure;
+use crate::failure::Failure;
 use crate::volume::device::system;
 use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
 use outrider_hosted::sys::mountinfo::{mounts, telling_xattr};

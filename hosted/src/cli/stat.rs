@@ -1,7 +1,8 @@
 //! `outrider stat` and `outrider statfs`: what more there is of an inode, and of a volume.
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, text, value};
+use crate::failure::Failure;
 use crate::volume::device::system;
 use clap::Args;
 use outrider_core::client::op::query::StatRecord;

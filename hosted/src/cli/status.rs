@@ -11,11 +11,12 @@ mod servers;
 mod show;
 mod verdict;
 
+use super::output;
 use super::print::Volume;
 use super::server::IoLifetime;
-use super::{Failure, output};
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::Answer;
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use crate::volume::journals::{self, Journal};
 use clap::Args;

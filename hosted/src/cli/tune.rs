@@ -10,9 +10,10 @@
 //! What this module deliberately doesn't know: the order of writing, which the core knows.
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
+use super::output;
 use super::print::Volume;
 use super::server::parse_vouched;
-use super::{Failure, USAGE, output};
+use crate::failure::{Failure, USAGE};
 use crate::volume::device::{Image, carved, drive, system};
 use crate::volume::exclusive::acquire::open_alone;
 use crate::volume::exclusive::in_use::QuorumBlocks;

@@ -5,8 +5,9 @@
 //!
 //! * It asks for a page at a time, so a long walk holds up nobody.
 
-use super::{Failure, output};
+use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, value};
+use crate::failure::Failure;
 use clap::{Args, ValueEnum};
 use outrider_core::client::op::query::{Feed, Page, Position};
 use outrider_core::format::{Ino, Seq};

@@ -7,7 +7,7 @@
 //! * At most [`PEERS_MAX`] connections are open. A further one replaces the oldest.
 //! * A response is built after its request arrived. Requests that arrive together share one.
 
-use crate::cli::Failure;
+use crate::failure::Failure;
 use outrider_hosted::sys::report::tell;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;

@@ -8,8 +8,8 @@
 //! What this module deliberately doesn't know: whether somebody uses the volume after all. The
 //! mount finds out.
 
-use crate::cli::Failure;
 use crate::cli::print::Volume;
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use crate::volume::journals::{self, Journal};
 use outrider_core::client::mount::Frozen;

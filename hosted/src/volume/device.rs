@@ -9,7 +9,7 @@
 //! What this module deliberately doesn't know: what is read and written, and who else does.
 
 use super::signature;
-use crate::cli::Failure;
+use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::format::head::{HEAD_BLKNOS, label};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};

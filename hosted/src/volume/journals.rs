@@ -8,8 +8,8 @@
 //!
 //! What this module deliberately doesn't know: whether a mount lives, and will send it itself.
 
-use crate::cli::Failure;
 use crate::cli::print::{Run, Volume, whole};
+use crate::failure::Failure;
 use outrider_core::error::Corruption;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::journal::{ENTRY_BLOCKS, JournalEntry, half, unreplayed};

@@ -10,8 +10,8 @@
 //! What this module deliberately doesn't know: what the device is wanted for.
 
 use super::device::Image;
-use crate::cli::Failure;
 use crate::cli::mkfs::show_uuid;
+use crate::failure::Failure;
 use outrider_core::format::super_block::Super;
 use std::fs;
 use std::path::{Path, PathBuf};

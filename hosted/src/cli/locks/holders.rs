@@ -11,9 +11,10 @@
 
 use crate::admin::connection::{self, Asking, Target};
 use crate::admin::leader_status::cards;
+use crate::cli::output;
 use crate::cli::output::{heading, table};
 use crate::cli::status::names::plain;
-use crate::cli::{Failure, output};
+use crate::failure::Failure;
 use crate::volume::device::{Image, system};
 use outrider_core::file_locks::server::Limits;
 use outrider_core::file_locks::{Ask, Family, Kind, Message};

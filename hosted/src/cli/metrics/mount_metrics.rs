@@ -7,7 +7,7 @@
 use super::float;
 use super::page::Page;
 use crate::admin::virtual_xattr::{asked, text};
-use crate::cli::Failure;
+use crate::failure::Failure;
 use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, RANGES};
 use outrider_hosted::sys::mountinfo::telling_xattr;
 use rustix::io::Errno;

@@ -6,7 +6,8 @@
 //! * Of several items with one key the one in the newest run is shown, unless it is a tombstone.
 
 use super::{Run, Volume};
-use crate::cli::{Failure, output};
+use crate::cli::output;
+use crate::failure::Failure;
 use crate::volume::journals;
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;

@@ -7,7 +7,7 @@
 //!
 //! What this module deliberately doesn't know: what a server is good for.
 
-use crate::cli::Failure;
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::format::layout::QUORUM_BLKNO;

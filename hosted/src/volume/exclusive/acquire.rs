@@ -10,7 +10,7 @@
 //! What this module deliberately doesn't know: other hosts, and what the device is used for.
 
 use super::holders::{System, has_strangers, users};
-use crate::cli::Failure;
+use crate::failure::Failure;
 use crate::volume::device::system;
 use crate::volume::exclusive::open::{Claim, Tried};
 use outrider_core::format::super_block::Super;

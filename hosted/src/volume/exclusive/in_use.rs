@@ -7,7 +7,7 @@
 //! What this module deliberately doesn't know: who holds the device on this host, and mounts, which
 //! write no block.
 
-use crate::cli::Failure;
+use crate::failure::Failure;
 use crate::volume::device::Image;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{SLOTS, Slot, State, parse};
