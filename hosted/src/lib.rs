@@ -10,4 +10,5 @@
 pub mod fuse;
 pub mod mount;
 pub mod platform;
+pub mod sync;
 pub mod sys;
