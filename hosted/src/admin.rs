@@ -2,5 +2,8 @@
 
 pub(crate) mod connection;
 pub(crate) mod leader_status;
+pub(crate) mod local_mounts;
+pub(crate) mod metrics;
 pub(crate) mod pin;
+pub(crate) mod remount;
 pub(crate) mod virtual_xattr;

@@ -15,15 +15,13 @@ mod log_level;
 mod log_options;
 mod man_pages;
 mod metrics;
-pub(crate) mod mkfs;
+mod mkfs;
 mod mount;
 pub(crate) mod output;
-pub(crate) mod print;
+mod print;
 mod probe;
 mod progress;
-mod remount;
 pub(crate) mod server;
-mod size;
 mod stat;
 mod status;
 #[cfg(test)]
@@ -35,7 +33,6 @@ mod watchdog;
 
 use crate::failure::Failure;
 use clap::{Parser, Subcommand};
-use outrider_core::error::Corruption;
 use std::path::PathBuf;
 
 /// A cluster file system on one shared block device.
@@ -166,22 +163,5 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Witness(options) => watchdog::run(&options).map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
         Command::Man(options) => man_pages::man(&options).map(|()| 0),
-    }
-}
-
-/// The name of a check that failed, in reports: stable.
-pub(crate) const fn corruption(what: Corruption) -> &'static str {
-    match what {
-        Corruption::Checksum => "checksum",
-        Corruption::Kind => "kind",
-        Corruption::Volume => "volume",
-        Corruption::Misdirected => "misdirected",
-        Corruption::Stale => "stale",
-        Corruption::Bounds => "bounds",
-        Corruption::Order => "order",
-        Corruption::Level => "level",
-        Corruption::Reserved => "reserved",
-        Corruption::Value => "value",
-        Corruption::Mismatch => "mismatch",
     }
 }

@@ -3,5 +3,7 @@
 pub(crate) mod device;
 pub(crate) mod exclusive;
 pub(crate) mod journals;
+pub(crate) mod reader;
+pub(crate) mod servers;
 pub(crate) mod signature;
 pub(crate) mod tag;

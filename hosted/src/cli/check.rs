@@ -13,13 +13,13 @@
 //!
 //! What this module deliberately doesn't know: how anything is found.
 
-use super::print::Volume;
 use super::progress::Progress;
 use super::{findings, output};
 use crate::admin::pin::Pinning;
 use crate::failure::{FSCK_USAGE, Failure};
 use crate::volume::device::{Image, carved, drive};
 use crate::volume::journals::{self, Journal};
+use crate::volume::reader::Volume;
 use clap::Args;
 use outrider_core::check::{ATTEMPTS, Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::platform::disk::Access;

@@ -2,9 +2,10 @@
 //!
 //! What this module deliberately doesn't know: what is kept back, and for what.
 
-use super::{output, size};
+use super::output;
 use crate::admin::connection::{self, Asking, Target};
 use crate::failure::Failure;
+use crate::size;
 use crate::volume::device::{Image, system};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;

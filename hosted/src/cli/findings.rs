@@ -7,8 +7,8 @@
 //!
 //! What this module deliberately doesn't know: how anything is found.
 
-use super::corruption;
 use super::print::items::name;
+use crate::volume::device::corruption;
 use outrider_core::check::{Finding, Id, Limit, Wrong};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_hal::IoError;

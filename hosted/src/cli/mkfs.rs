@@ -6,9 +6,9 @@
 //! * A device that holds anything is refused, unless told otherwise; one whose volume a server
 //!   uses, unless told so twice.
 
-use super::size;
 use crate::failure::{Failure, USAGE};
-use crate::volume::device::{Image, carved, drive, system};
+use crate::size;
+use crate::volume::device::{Image, carved, corruption, drive, system};
 use crate::volume::exclusive::acquire::open_alone;
 use crate::volume::exclusive::in_use;
 use crate::volume::signature;
@@ -29,6 +29,7 @@ use outrider_hosted::sys::escape::plain;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+use uuid::{Builder, Uuid};
 
 /// Make a volume on a block device or in a file.
 #[derive(Debug, Args)]
@@ -83,9 +84,6 @@ pub(crate) struct Voter {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Label(pub(super) [u8; 64]);
 
-#[derive(Debug, Clone, Copy)]
-struct Uuid([u8; 16]);
-
 fn parse_clients() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=CLIENTS_MAX.into())
 }
@@ -123,23 +121,9 @@ pub(crate) fn parse_label(text: &str) -> Result<Label, String> {
 
 fn parse_uuid(text: &str) -> Result<Uuid, String> {
     let wrong = "give 32 hexadecimal digits, as in 01234567-89ab-cdef-0123-456789abcdef";
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let dashed = text.len() == 36 && [8, 13, 18, 23].iter().all(|at| text.as_bytes()[*at] == b'-');
-    if digits.len() != 32 || !(dashed || text.len() == 32) {
-        return Err(wrong.to_owned());
-    }
-    let mut uuid = [0; 16];
-    for (byte, pair) in uuid.iter_mut().zip(digits.chunks(2)) {
-        let nibble = |digit: u8| char::from(digit).to_digit(16).ok_or(wrong);
-        *byte = (nibble(pair[0])? << 4 | nibble(pair[1])?) as u8;
-    }
-    Ok(Uuid(uuid))
-}
-
-/// A UUID as people write it.
-pub(crate) fn show_uuid(uuid: &[u8; 16]) -> String {
-    let hex: String = uuid.iter().map(|byte| format!("{byte:02x}")).collect();
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+    // The lengths exclude the braced and URN forms.
+    let uuid = Uuid::try_parse(text).ok().filter(|_| [32, 36].contains(&text.len()));
+    uuid.ok_or_else(|| wrong.to_owned())
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
@@ -301,12 +285,10 @@ fn identity(
     entropy.fill(&mut identity.name_key);
     entropy.fill(&mut identity.cluster_key);
     match options.uuid {
-        Some(uuid) => identity.uuid = uuid.0,
+        Some(uuid) => identity.uuid = uuid.into_bytes(),
         None => {
             entropy.fill(&mut identity.uuid);
-            // A random one, as RFC 9562 marks it.
-            identity.uuid[6] = identity.uuid[6] & 0x0f | 0x40;
-            identity.uuid[8] = identity.uuid[8] & 0x3f | 0x80;
+            identity.uuid = Builder::from_random_bytes(identity.uuid).into_uuid().into_bytes();
         }
     }
     Ok(identity)
@@ -314,14 +296,13 @@ fn identity(
 
 fn make(options: &Options, identity: Identity) -> Result<(), Failure> {
     let path = &options.device;
-    let (uuid, blocks) = (show_uuid(&identity.uuid), identity.blocks);
+    let (uuid, blocks) = (Uuid::from_bytes(identity.uuid), identity.blocks);
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let now = Time { sec, nsec: since.subsec_nanos() };
     let recipe = Recipe { identity, now };
-    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
-        Failure::new(format!("no volume can be so ({})", super::corruption(what)))
-    })?;
+    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?
+        .map_err(|what| Failure::new(format!("no volume can be so ({})", corruption(what))))?;
     let mut outcome = None;
     drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
         outcome = mkfs.poll_outcome().or(outcome);

@@ -23,11 +23,12 @@
 
 use super::Failure;
 use super::log_options::LogOptions;
-use super::metrics::{Beside, Told};
-use super::remount::remount;
 use crate::admin::connection::why_no_server;
+use crate::admin::metrics::Told;
+use crate::admin::remount::remount;
 use crate::daemon::embedded_server::{Settings, Stand, Voter};
 use crate::daemon::exit_report::LastWord;
+use crate::daemon::metrics_exporter::Beside;
 use crate::daemon::superblock::Handler;
 use crate::daemon::syncfs::SyncQueue;
 use crate::daemon::watchdog::{Name, Report, Ward, Witness, mount_grace};

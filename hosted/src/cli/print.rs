@@ -6,33 +6,31 @@
 //! * If somebody leads, it is asked to keep what is read as it is.
 //! * Trees are read node by node, and only as far as their keys ascend: it ends on any device.
 
-pub(crate) mod items;
+pub(super) mod items;
+pub(super) mod journal;
 
-use super::mkfs::show_uuid;
-use super::{corruption, output, size};
+use super::output;
 use crate::admin::pin::Pinning;
 use crate::failure::{Failure, USAGE};
-use crate::volume::device::Image;
-use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::size;
+use crate::volume::device::{Image, corruption, uuid};
 use crate::volume::journals;
+use crate::volume::reader::{Place, Run, Volume, whole};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
-use outrider_core::format::block::{self, Magic, Promise};
-use outrider_core::format::btree::{self, Node, TreeRoot};
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::Key;
-use outrider_core::format::layout::{QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS};
+use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{self, Slot, State};
 use outrider_core::format::records::{
-    BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, FreedKey, Length, LoanKey,
-    ManifestEntry, ManifestKey, OpenSeq, OpenSeqKey, Pool, QuarantineKey, extent, list,
+    BlockKey, ClientKey, ClientPart, ClientRecord, FreedKey, Length, LoanKey, OpenSeq, OpenSeqKey,
+    QuarantineKey, extent, list,
 };
 use outrider_core::format::root::{Root, RootBlock};
-use outrider_core::format::super_block::Super;
-use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Seq};
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
-use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 /// Show what a volume holds, without mounting it.
 #[derive(Debug, Args)]
@@ -71,19 +69,6 @@ pub(crate) enum Section {
     Journals,
     /// Locks: they are in the memory of the server that leads, and on no device.
     Locks,
-}
-
-/// A volume that is read.
-pub(crate) struct Volume {
-    pub(crate) image: Image,
-    pub(crate) found: Super,
-}
-
-/// A run in the manifest.
-#[derive(Clone, Copy)]
-pub(crate) struct Run {
-    pub(crate) key: ManifestKey,
-    pub(crate) entry: ManifestEntry,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
@@ -155,24 +140,9 @@ fn items(volume: &Volume, options: &Options) -> Result<(), Failure> {
     items::print(volume, from, to, options.json)
 }
 
-/// A structure that fills these bytes.
-pub(crate) fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
-where
-    T: FromBytes + Immutable + KnownLayout + Unaligned,
-{
-    T::ref_from_bytes(bytes).map_err(|_| Corruption::Bounds)
-}
-
 fn extents(extents: &[Extent]) -> Value {
     extents.iter().map(|extent| format!("{}+{}", extent.start(), extent.len())).collect()
 }
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// What is shown of an item of a tree.
-type Each<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Corruption> + 'a;
 
 impl Volume {
     fn sections(&self, sections: &[Section]) -> Result<Value, Failure> {
@@ -187,23 +157,13 @@ impl Volume {
                 Section::Clients => ("clients", self.clients()?),
                 Section::Journals => (
                     "journals",
-                    journals::read(self, &self.newest()?)?
-                        .iter()
-                        .map(journals::Journal::show)
-                        .collect(),
+                    journals::read(self, &self.newest()?)?.iter().map(journal::details).collect(),
                 ),
                 Section::Items | Section::Segment | Section::Locks => continue,
             };
             all.insert(name.to_owned(), value);
         }
         Ok(Value::Object(all))
-    }
-
-    pub(crate) fn damaged(&self, blkno: BlockNo, what: Corruption) -> Failure {
-        let (name, what) = (self.image.name(), corruption(what));
-        Failure::new(format!(
-            "block {blkno} of {name} is damaged ({what}); outrider check finds all that is"
-        ))
     }
 
     fn super_block(&self) -> Value {
@@ -214,7 +174,7 @@ impl Volume {
         let limits = &fields.limits;
         json!({
             "fsid": format!("{:016x}", self.found.fsid()),
-            "uuid": show_uuid(&fields.uuid),
+            "uuid": uuid(&self.found).to_string(),
             "label": self.found.label(),
             "generation": self.found.generation(),
             "blocks": self.found.blocks(),
@@ -236,7 +196,7 @@ impl Volume {
         })
     }
 
-    pub(crate) fn quorum(&self) -> Result<Value, Failure> {
+    pub(super) fn quorum(&self) -> Result<Value, Failure> {
         let volume = self.found.volume();
         let show = |slot: Slot| {
             let block = self.image.read(slot.blkno(QUORUM_BLKNO))?;
@@ -262,55 +222,11 @@ impl Volume {
                 "confirmed": ballot.confirmed.1.0,
                 "confirmed_term": ballot.confirmed.0.to_string(),
                 "endpoint": ballot.endpoint.map(|at| at.to_string()),
-                "host": hex(&ballot.host.0),
-                "boot": hex(&ballot.boot.0),
+                "host": hex::encode(ballot.host.0),
+                "boot": hex::encode(ballot.boot.0),
             }))
         };
         Slot::ALL.into_iter().map(show).collect()
-    }
-
-    fn ring(&self) -> Result<Vec<Place>, Failure> {
-        let (volume, blocks) = (self.found.volume(), self.found.blocks());
-        let read = |at| {
-            let blkno = ROOT_BLKNO.plus(at);
-            let block = self.image.read(blkno)?;
-            Ok((
-                blkno,
-                match block.0 == [0; BLOCK_BYTES] {
-                    true => Ok(None),
-                    false => Root::open(&block, &volume, blkno, blocks).map(Some),
-                },
-            ))
-        };
-        (0..2 * ROOT_PAIRS).map(read).collect()
-    }
-
-    /// The newest root.
-    pub(crate) fn newest(&self) -> Result<Root, Failure> {
-        let roots = self.ring()?.into_iter().filter_map(|(_, root)| root.ok().flatten());
-        roots.max_by_key(Root::rank).ok_or_else(|| {
-            let name = self.image.name();
-            Failure::new(format!("{name} has no valid root; outrider check says what is left"))
-        })
-    }
-
-    /// The same, if it has all that servers have confirmed. Without that, changes that were durable
-    /// are missing, and what it names may have been used for something else.
-    pub(crate) fn confirmed_root(&self) -> Result<Root, Failure> {
-        // Whoever leads writes it after the root, so it is read before.
-        let confirmed = QuorumBlocks::read(&self.image)?.confirmed(&self.found);
-        let root = self.newest()?;
-        match root.rank() < confirmed {
-            false => Ok(root),
-            true => Err(Failure::new(format!(
-                "{} lacks commit {}, which its servers have confirmed: the newest root is that of \
-                 commit {}. Is it a copy that was not made at one moment? outrider check says \
-                 what is left",
-                self.image.name(),
-                confirmed.1,
-                root.commit()
-            ))),
-        }
     }
 
     fn roots(&self) -> Result<Value, Failure> {
@@ -326,65 +242,6 @@ impl Volume {
             }
         };
         Ok(self.ring()?.into_iter().filter_map(show).collect())
-    }
-
-    /// Shows each item of a tree.
-    pub(crate) fn each(
-        &self,
-        tree: &TreeRoot,
-        kind: u8,
-        each: &mut Each<'_>,
-    ) -> Result<(), Failure> {
-        let mut last = Vec::new();
-        match tree.height {
-            0 => Ok(()),
-            height => self.each_below(tree.node, height - 1, kind, &mut last, each),
-        }
-    }
-
-    fn each_below(
-        &self,
-        at: btree::BlockRef,
-        level: u8,
-        kind: u8,
-        last: &mut Vec<u8>,
-        each: &mut Each<'_>,
-    ) -> Result<(), Failure> {
-        let blkno = at.blkno();
-        let damaged = |what| self.damaged(blkno, what);
-        let block = self.image.read(blkno)?;
-        let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
-        block::open(&block, &self.found.volume(), &promise).map_err(damaged)?;
-        btree::parse(&block).map_err(damaged)?;
-        let node = Node::new(&block);
-        if node.kind() != kind || node.level() != level {
-            return Err(damaged(Corruption::Level));
-        }
-        for index in 0..node.count() {
-            if level > 0 {
-                self.each_below(node.child(index), level - 1, kind, last, each)?;
-                continue;
-            }
-            let (key, value) = node.item(index);
-            if !last.is_empty() && key <= &last[..] {
-                return Err(damaged(Corruption::Order));
-            }
-            key.clone_into(last);
-            each(key, value).map_err(damaged)?;
-        }
-        Ok(())
-    }
-
-    /// The runs, in the order of the manifest.
-    pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
-        let (root, mut runs) = (self.newest()?, Vec::new());
-        self.each(&root.fields().manifest, 3, &mut |key, value| {
-            let entry = *whole::<ManifestEntry>(value)?;
-            entry.check(self.found.blocks())?;
-            runs.push(Run { key: *whole(key)?, entry });
-            Ok(())
-        })?;
-        Ok(runs)
     }
 
     fn manifest(&self) -> Result<Value, Failure> {
@@ -433,50 +290,6 @@ impl Volume {
         }))
     }
 
-    /// The clients that are recorded, and how.
-    pub(crate) fn recorded(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
-        let root = self.newest()?;
-        let mut clients = Vec::new();
-        self.each(&root.fields().clients, 4, &mut |key, value| {
-            let key = whole::<ClientKey>(key)?;
-            if key.part == ClientPart::Client as u8 {
-                let record = whole::<ClientRecord>(value)?;
-                let state = match ClientState::parse(record.state)? {
-                    ClientState::Mounted => "mounted",
-                    ClientState::Leaving => "leaving",
-                    ClientState::Evicted => "evicted",
-                };
-                clients.push((key.client.get(), state));
-            }
-            Ok(())
-        })?;
-        Ok(clients)
-    }
-
-    /// The first number that a change may bear which was not durable, if any mount had one open.
-    pub(crate) fn first_open(&self, root: &Root) -> Result<Option<Seq>, Failure> {
-        let mut first: Option<Seq> = None;
-        self.each(&root.fields().open_seqs, 6, &mut |_, value| {
-            let floor = Seq(whole::<OpenSeq>(value)?.floor.get());
-            first = Some(first.map_or(floor, |first| first.min(floor)));
-            Ok(())
-        })?;
-        Ok(first)
-    }
-
-    /// Blocks for file data that mounts were lent and have not used.
-    pub(crate) fn lent(&self, root: &Root) -> Result<u64, Failure> {
-        let mut blocks = 0u64;
-        self.each(&root.fields().loans, 5, &mut |key, value| {
-            if whole::<LoanKey>(key)?.pool == Pool::Data as u8 {
-                let lent: u64 = list(value)?.iter().map(|extent| extent.len()).sum();
-                blocks = blocks.saturating_add(lent);
-            }
-            Ok(())
-        })?;
-        Ok(blocks)
-    }
-
     fn clients(&self) -> Result<Value, Failure> {
         let root = self.newest()?;
         let fields = root.fields();
@@ -504,22 +317,14 @@ impl Volume {
         })?;
         Ok(json!({ "mounted": clients, "loans": loans, "open_seqs": open_seqs }))
     }
-
-    /// Reads a block of a run, unverified.
-    pub(crate) fn block(&self, run: &Run, index: u32) -> Result<Box<Block>, Failure> {
-        self.image.read(run.entry.extent().start().plus(index.into()))
-    }
 }
-
-/// A block of the ring, and what stands there: nothing, a root, or something else.
-type Place = (BlockNo, Result<Option<Root>, Corruption>);
 
 /// What is shown of a list's key.
 type Show = fn(&[u8]) -> Result<Value, Corruption>;
 
 impl Run {
     /// What the manifest says of it.
-    pub(crate) fn show(&self) -> Value {
+    fn show(&self) -> Value {
         let entry = &self.entry;
         let range = entry.range().map(|(first, last)| (Key::from(first), Key::from(last)));
         json!({
@@ -596,8 +401,8 @@ fn show_client(key: &ClientKey, record: &ClientRecord) -> Value {
         "state": state,
         "read_only": record.flags & 1 != 0,
         "voter": record.flags & 2 != 0,
-        "host": hex(&record.host_id),
-        "boot": hex(&record.boot_id),
+        "host": hex::encode(record.host_id),
+        "boot": hex::encode(record.boot_id),
         "transaction": record.transaction.get(),
         "loan": record.loan.get(),
     })

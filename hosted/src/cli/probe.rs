@@ -9,10 +9,10 @@
 //!
 //! What this module deliberately doesn't know: what udev does with it, which the rule says.
 
-use super::mkfs::show_uuid;
-use super::{output, size};
+use super::output;
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::size;
+use crate::volume::device::{Image, uuid};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::{Super, SuperError};
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         label => format!(" {label:?}"),
     };
     let bytes = size::show(volume.blocks().saturating_mul(BLOCK_BYTES as u64));
-    let uuid = show_uuid(&volume.fields().uuid);
+    let uuid = uuid(&volume);
     output::put(format!("{}: volume {uuid}{label} of {bytes}\n", image.name()).as_bytes())
 }
 
@@ -80,7 +80,7 @@ fn properties(found: &Result<Super, SuperError>) -> String {
             | SuperError::Times { .. },
         ) => return kind.to_owned(),
     };
-    let uuid = show_uuid(&volume.fields().uuid);
+    let uuid = uuid(volume);
     let mut text = format!("{kind}ID_FS_UUID={uuid}\nID_FS_UUID_ENC={uuid}\n");
     if !volume.label().is_empty() {
         let (plain, encoded) = (plain(volume.label()), encoded(volume.label()));

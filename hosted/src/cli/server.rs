@@ -19,13 +19,15 @@
 
 use super::Failure;
 use super::log_options::LogOptions;
-use super::metrics::{Beside, parse_address};
-use super::size;
+use super::metrics::parse_address;
 use crate::daemon::fence::{Fencing, fencer, is_program};
+use crate::daemon::metrics_exporter::Beside;
 use crate::daemon::shutdown;
 use crate::daemon::watchdog::{Report, Witness, grace};
+use crate::size;
 use crate::volume::device::{Image, system};
-use crate::volume::exclusive::acquire::{check_writable, hold, number};
+use crate::volume::exclusive::acquire::{check_writable, hold};
+use crate::volume::exclusive::holders::number;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use clap::Args;
 use outrider_core::arena::{Arena, ArenaFull};

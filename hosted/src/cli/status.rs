@@ -5,20 +5,21 @@
 //! * It waits for no mount longer than for a moment: one that hangs is when people ask.
 //! * Text, JSON and the status of the process come from one picture.
 
-mod local_mounts;
 pub(super) mod names;
-mod servers;
 mod show;
 mod verdict;
 
 use super::output;
-use super::print::Volume;
+use super::print::journal;
 use super::server::IoLifetime;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::Answer;
+use crate::admin::local_mounts;
 use crate::failure::Failure;
 use crate::volume::device::Image;
-use crate::volume::journals::{self, Journal};
+use crate::volume::journals;
+use crate::volume::reader::Volume;
+use crate::volume::servers::{self, Standing};
 use clap::Args;
 use names::{Names, plain};
 use outrider_core::format::key::Key;
@@ -29,7 +30,6 @@ use outrider_core::quorum::Leader;
 use outrider_hosted::sys::host::{self, show_id};
 use rustix::event::Timespec;
 use serde_json::{Value, json};
-use servers::Standing;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use verdict::{Picture, judge, unserved};
@@ -148,7 +148,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&target.device, &found)?,
-        "journals": journals.iter().map(Journal::summary).collect::<Value>(),
+        "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });

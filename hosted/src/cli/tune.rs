@@ -11,12 +11,12 @@
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
 use super::output;
-use super::print::Volume;
 use super::server::parse_vouched;
 use crate::failure::{Failure, USAGE};
-use crate::volume::device::{Image, carved, drive, system};
+use crate::volume::device::{Image, carved, corruption, drive, system};
 use crate::volume::exclusive::acquire::open_alone;
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::reader::Volume;
 use clap::Args;
 use outrider_core::error::Error;
 use outrider_core::format::layout::QUORUM_BLKNO;
@@ -220,7 +220,7 @@ fn explain(obstacle: Obstacle) -> Failure {
         Obstacle::Damaged(slot, what) => format!(
             "the block of slot {slot} is damaged ({}), so nobody knows who used it; if no server \
              of that slot is there any more, say so with --fenced any",
-            super::corruption(what)
+            corruption(what)
         ),
     })
 }
@@ -237,9 +237,8 @@ fn carry_out(
     let mut key = [0; 32];
     entropy.fill(&mut key);
     let tune = carved(|arena| Tune::carve(arena, found, changes, key, ballots))?;
-    let mut tune = tune.map_err(|what| {
-        Failure::new(format!("no volume can be so ({})", super::corruption(what)))
-    })?;
+    let mut tune =
+        tune.map_err(|what| Failure::new(format!("no volume can be so ({})", corruption(what))))?;
     let mut outcome = None;
     drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;
     let name = plain(path.display());

@@ -10,8 +10,8 @@
 //!
 //! What this module deliberately doesn't know: how a server stops.
 
-use crate::volume::exclusive::acquire::number;
 use crate::volume::exclusive::holders;
+use crate::volume::exclusive::holders::number;
 use outrider_hosted::sys::mountinfo::mounts;
 use std::fs;
 use std::io::Read;

@@ -8,10 +8,10 @@
 //! What this module deliberately doesn't know: whether somebody uses the volume after all. The
 //! mount finds out.
 
-use crate::cli::print::Volume;
 use crate::failure::Failure;
 use crate::volume::device::Image;
 use crate::volume::journals::{self, Journal};
+use crate::volume::reader::Volume;
 use outrider_core::client::mount::Frozen;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;

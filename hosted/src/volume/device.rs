@@ -11,6 +11,7 @@
 use super::signature;
 use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::error::Corruption;
 use outrider_core::format::head::{HEAD_BLKNOS, label};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quorum::LEASE_MS_MAX;
@@ -33,6 +34,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use uuid::Uuid;
 
 /// A device or file that is read.
 pub(crate) struct Image {
@@ -187,7 +189,7 @@ impl Image {
             SuperError::NoVolume => return self.no_volume(),
             SuperError::Corrupt(what) => format!(
                 "the super block of {name} is damaged ({}); outrider check says what is left",
-                crate::cli::corruption(what)
+                corruption(what)
             ),
             SuperError::UnknownFeatures(bits) => format!(
                 "{name} has features that this program doesn't know (incompat {bits:#x}); \
@@ -270,4 +272,26 @@ fn next_request(node: &mut impl Node<'static>) -> Option<BlockRequest<'static>> 
         Action::Block(request) => Some(request),
         Action::Listen(_) | Action::Unlisten | Action::Connect { .. } | Action::Close(_) => None,
     }
+}
+
+/// The name of a kind of corruption. It appears in JSON, so it must not change.
+pub(crate) const fn corruption(what: Corruption) -> &'static str {
+    match what {
+        Corruption::Checksum => "checksum",
+        Corruption::Kind => "kind",
+        Corruption::Volume => "volume",
+        Corruption::Misdirected => "misdirected",
+        Corruption::Stale => "stale",
+        Corruption::Bounds => "bounds",
+        Corruption::Order => "order",
+        Corruption::Level => "level",
+        Corruption::Reserved => "reserved",
+        Corruption::Value => "value",
+        Corruption::Mismatch => "mismatch",
+    }
+}
+
+/// The UUID of a volume.
+pub(crate) fn uuid(volume: &Super) -> Uuid {
+    Uuid::from_bytes(volume.fields().uuid)
 }

@@ -8,7 +8,7 @@
 //!
 //! What this module deliberately doesn't know: whether a mount lives, and will send it itself.
 
-use crate::cli::print::{Run, Volume, whole};
+use super::reader::{Run, Volume, whole};
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
 use outrider_core::format::extent::Extent;
@@ -17,10 +17,8 @@ use outrider_core::format::records::{
     ClientKey, ClientPart, ClientRecord, LoanKey, ManifestEntry, Pool, list,
 };
 use outrider_core::format::root::Root;
-use outrider_core::format::wire::message::PoolParts;
 use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The journal of a mount.
@@ -28,7 +26,7 @@ pub(crate) struct Journal {
     pub(crate) client: ClientId,
     /// Where it stands.
     pub(crate) blocks: Extent,
-    record: ClientRecord,
+    pub(crate) record: ClientRecord,
     volume: block::Volume,
     /// Its first blocks.
     head: Vec<Block>,
@@ -73,7 +71,7 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
 
 impl Journal {
     /// Of each transaction that no root has, the newest entry.
-    fn unreplayed(&self) -> impl Iterator<Item = JournalEntry<'_>> {
+    pub(crate) fn unreplayed(&self) -> impl Iterator<Item = JournalEntry<'_>> {
         let head = std::array::from_fn(|at| &self.head[at]);
         unreplayed(head, &self.volume, self.blocks.start(), (self.client, &self.record))
     }
@@ -101,45 +99,9 @@ impl Journal {
     pub(crate) fn since_ms(&self) -> Option<u64> {
         self.unreplayed().next().map(|entry| entry.since_ms).filter(|since| *since > 0)
     }
-
-    /// How large and how full it is.
-    pub(crate) fn summary(&self) -> Value {
-        json!({
-            "client": self.client.0,
-            "blocks": self.blocks.len(),
-            "blocks_filled": self.blocks_filled(),
-            "entries": self.entries(),
-            "since_ms": self.since_ms(),
-        })
-    }
-
-    /// That, and what a replay would record.
-    pub(crate) fn show(&self) -> Value {
-        let mut value = self.summary();
-        value["blkno"] = self.blocks.start().0.into();
-        value["entries_void"] = self.record.entries_void.get().into();
-        value["unreplayed"] = self.unreplayed().map(|entry| show_entry(&entry)).collect();
-        value
-    }
 }
 
 /// A run of a journal as the manifest would have it, but for its order.
 pub(crate) fn as_run(order: usize, entry: &ManifestEntry) -> Run {
     Run { key: manifest::Run::new(0, order as u64, *entry).key(), entry: *entry }
-}
-
-fn show_entry(entry: &JournalEntry<'_>) -> Value {
-    let parts = |parts: PoolParts<'_>, pool| -> Value {
-        let parts = parts.iter().filter(|part| part.pool == pool);
-        parts.map(|part| format!("{}+{}", part.start, part.count)).collect()
-    };
-    let runs = entry.runs.iter().enumerate().map(|(order, run)| as_run(order, &run.entry).show());
-    json!({
-        "number": entry.number,
-        "base": entry.base,
-        "runs": runs.collect::<Value>(),
-        "used": parts(entry.used, Pool::Data),
-        "inodes": parts(entry.used, Pool::Inodes),
-        "freed": parts(entry.freed, Pool::Data),
-    })
 }

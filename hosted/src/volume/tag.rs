@@ -9,8 +9,7 @@
 //!
 //! What this module deliberately doesn't know: what the device is wanted for.
 
-use super::device::Image;
-use crate::cli::mkfs::show_uuid;
+use super::device::{self, Image};
 use crate::failure::Failure;
 use outrider_core::format::super_block::Super;
 use std::fs;
@@ -59,7 +58,7 @@ impl Tag {
     fn fits(&self, volume: &Super) -> bool {
         match self {
             Tag::Label(label) => !label.is_empty() && volume.label() == label,
-            Tag::Uuid(uuid) => show_uuid(&volume.fields().uuid).replace('-', "") == *uuid,
+            Tag::Uuid(uuid) => hex::encode(volume.fields().uuid) == *uuid,
         }
     }
 
@@ -78,7 +77,7 @@ impl Tag {
                 Ok((at, Look::Volume(volume))) => {
                     silent -= 1;
                     if self.fits(&volume) {
-                        found.push((&devices[at], show_uuid(&volume.fields().uuid)));
+                        found.push((&devices[at], device::uuid(&volume)));
                     }
                 }
                 Ok((_, Look::Other)) => silent -= 1,

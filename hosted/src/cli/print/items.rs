@@ -5,10 +5,11 @@
 //! * Runs are read block by block, a block of each at a time: memory doesn't grow with the items.
 //! * Of several items with one key the one in the newest run is shown, unless it is a tombstone.
 
-use super::{Run, Volume};
 use crate::cli::output;
 use crate::failure::Failure;
+use crate::volume::device::corruption;
 use crate::volume::journals;
+use crate::volume::reader::{Run, Volume};
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
@@ -164,7 +165,7 @@ fn show(key: &Key, stored: &Stored<'_>) -> Value {
         }
         Ok((name, _)) => drop(fields.insert("item".to_owned(), name.into())),
         Err(what) => {
-            fields.insert("damaged".to_owned(), crate::cli::corruption(what).into());
+            fields.insert("damaged".to_owned(), corruption(what).into());
         }
     }
     Value::Object(fields)

@@ -3,14 +3,14 @@
 //!
 //! What this module deliberately doesn't know: how any of it is found out.
 
-use super::super::size;
-use super::local_mounts::{Answers, Here};
 use super::names::{Names, plain, span};
-use super::servers::Standing;
 use super::verdict::{Picture, State, Verdict};
 use crate::admin::leader_status::Answer;
+use crate::admin::local_mounts::{Answers, Here};
 use crate::cli::output::{heading, table};
+use crate::size;
 use crate::volume::journals::Journal;
+use crate::volume::servers::Standing;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;

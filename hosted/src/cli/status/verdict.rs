@@ -13,11 +13,11 @@
 //!
 //! What this module deliberately doesn't know: how any of it is found out, and shown.
 
-use super::local_mounts::{Answers, Here};
 use super::names::{Names, span};
-use super::servers::{Standing, Voter};
 use crate::admin::leader_status::Answer;
-use crate::cli::size;
+use crate::admin::local_mounts::{Answers, Here};
+use crate::size;
+use crate::volume::servers::{Standing, Voter};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
 use std::collections::BTreeMap;

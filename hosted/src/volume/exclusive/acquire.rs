@@ -9,7 +9,7 @@
 //!
 //! What this module deliberately doesn't know: other hosts, and what the device is used for.
 
-use super::holders::{System, has_strangers, users};
+use super::holders::{System, has_strangers, number, users};
 use crate::failure::Failure;
 use crate::volume::device::system;
 use crate::volume::exclusive::open::{Claim, Tried};
@@ -22,7 +22,7 @@ use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -160,9 +160,4 @@ fn in_use(path: &Path) -> Failure {
         Some(who) => format!("{name} is in use by {who}; stop what uses it first"),
         None => format!("{name} is in use; stop what uses it first"),
     })
-}
-
-/// The number of a block device; none if it isn't one.
-pub(crate) fn number(path: &Path) -> Option<u64> {
-    path.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|at| at.rdev())
 }

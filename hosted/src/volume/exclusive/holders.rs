@@ -8,12 +8,12 @@
 //!
 //! What this module deliberately doesn't know: whether that is a reason to refuse something.
 
-use super::acquire::number;
 use outrider_hosted::sys::mountinfo::mounts;
 use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Those that are named; the others are counted.
@@ -182,6 +182,11 @@ fn known_number(descriptor: &Path) -> Option<u64> {
     let known = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     let is_block = FileType::from_raw_mode(known.stx_mode.into()) == FileType::BlockDevice;
     is_block.then(|| makedev(known.stx_rdev_major, known.stx_rdev_minor))
+}
+
+/// The device number of a block device; `None` for any other file.
+pub(crate) fn number(path: &Path) -> Option<u64> {
+    path.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|at| at.rdev())
 }
 
 fn shown(device: u64) -> String {

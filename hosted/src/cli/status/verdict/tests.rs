@@ -2,9 +2,9 @@
 
 use super::{Picture, State, judge, unserved};
 use crate::admin::leader_status::Answer;
-use crate::cli::status::local_mounts::{Answers, Here};
+use crate::admin::local_mounts::{Answers, Here};
 use crate::cli::status::names::Names;
-use crate::cli::status::servers::{Standing, Voter};
+use crate::volume::servers::{Standing, Voter};
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
     Card, ClientStanding, ClientStatusRecord, LockWaitRecord, Statfs, Status,

@@ -22,16 +22,16 @@ const LOOK: Duration = Duration::from_millis(50);
 
 /// A server that the volume has a slot for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Voter {
-    pub(super) slot: Slot,
+pub(crate) struct Voter {
+    pub(crate) slot: Slot,
     /// Where it listens when it runs.
-    pub(super) at: Endpoint,
-    pub(super) standing: Standing,
+    pub(crate) at: Endpoint,
+    pub(crate) standing: Standing,
 }
 
 /// What its block shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     /// It has never run.
     New,
     /// It was stopped in good order.
@@ -45,7 +45,7 @@ pub(super) enum Standing {
 }
 
 /// Watches the blocks of all servers but this one, which is known to run.
-pub(super) fn watch(
+pub(crate) fn watch(
     image: &Image,
     volume: &Super,
     runs: Option<Slot>,

@@ -25,7 +25,7 @@ const ANSWER: Duration = Duration::from_secs(2);
 
 /// How a mount answers on its own host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answers {
+pub(crate) enum Answers {
     /// It does, or this user may not ask. Its programs hold so many file locks, and wait for so
     /// many.
     Well { held: u64, awaited: u64 },
@@ -39,13 +39,13 @@ pub(super) enum Answers {
 
 /// A mount of this host.
 #[derive(Debug, Clone)]
-pub(super) struct Here {
-    pub(super) at: PathBuf,
-    pub(super) answers: Answers,
+pub(crate) struct Here {
+    pub(crate) at: PathBuf,
+    pub(crate) answers: Answers,
 }
 
 /// Asks all mounts of this device.
-pub(super) fn ask(device: &Path) -> Vec<Here> {
+pub(crate) fn ask(device: &Path) -> Vec<Here> {
     static AWAITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let awaited = || AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
     let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());

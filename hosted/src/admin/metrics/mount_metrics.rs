@@ -33,7 +33,7 @@ pub(crate) struct Told {
 
 impl Told {
     /// Asks the mount at this path.
-    pub(super) fn ask(at: &Path) -> Result<Told, Failure> {
+    pub(crate) fn ask(at: &Path) -> Result<Told, Failure> {
         /// Somebody still waits for a mount that hangs: one is enough.
         static WAITS: AtomicBool = AtomicBool::new(false);
         if WAITS.swap(true, Ordering::SeqCst) {

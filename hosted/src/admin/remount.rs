@@ -23,7 +23,7 @@ fn takes_changes(at: &Path) -> bool {
 
 /// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
 /// list names them.
-pub(super) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
+pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
     let failed = |error: std::io::Error| system(at, "remount", &error);
     let path = at.canonicalize().map_err(failed)?;
     let there = mounts().map_err(failed)?.into_iter().rfind(|mount| mount.path == path);

@@ -1,6 +1,6 @@
 //! The metrics page, in Prometheus' text format 0.0.4.
 
-use crate::cli::mkfs::show_uuid;
+use crate::volume::device::uuid;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::mount::range_end;
 use outrider_hosted::sys::escape::plain;
@@ -22,7 +22,7 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(volume: &Super) -> Page {
-        let uuid = show_uuid(&volume.fields().uuid);
+        let uuid = uuid(volume).to_string();
         let label = plain(volume.label());
         Page { volume: [("label", label), ("uuid", uuid)], families: Vec::new() }
     }

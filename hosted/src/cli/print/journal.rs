@@ -1,0 +1,43 @@
+//! JSON forms of a client's journal.
+
+use crate::volume::journals::{Journal, as_run};
+use outrider_core::format::journal::JournalEntry;
+use outrider_core::format::records::Pool;
+use outrider_core::format::wire::message::PoolParts;
+use serde_json::{Value, json};
+
+/// The size and usage of a journal.
+pub(in crate::cli) fn summary(journal: &Journal) -> Value {
+    json!({
+        "client": journal.client.0,
+        "blocks": journal.blocks.len(),
+        "blocks_filled": journal.blocks_filled(),
+        "entries": journal.entries(),
+        "since_ms": journal.since_ms(),
+    })
+}
+
+/// The summary, and the entries that a replay would commit.
+pub(super) fn details(journal: &Journal) -> Value {
+    let mut value = summary(journal);
+    value["blkno"] = journal.blocks.start().0.into();
+    value["entries_void"] = journal.record.entries_void.get().into();
+    value["unreplayed"] = journal.unreplayed().map(|entry| show_entry(&entry)).collect();
+    value
+}
+
+fn show_entry(entry: &JournalEntry<'_>) -> Value {
+    let parts = |parts: PoolParts<'_>, pool| -> Value {
+        let parts = parts.iter().filter(|part| part.pool == pool);
+        parts.map(|part| format!("{}+{}", part.start, part.count)).collect()
+    };
+    let runs = entry.runs.iter().enumerate().map(|(order, run)| as_run(order, &run.entry).show());
+    json!({
+        "number": entry.number,
+        "base": entry.base,
+        "runs": runs.collect::<Value>(),
+        "used": parts(entry.used, Pool::Data),
+        "inodes": parts(entry.used, Pool::Inodes),
+        "freed": parts(entry.freed, Pool::Data),
+    })
+}

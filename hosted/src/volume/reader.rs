@@ -1,0 +1,211 @@
+//! Offline reader of a volume's metadata: the root ring, the B-trees and the manifest.
+//!
+//! # Invariants
+//!
+//! * Nothing is written. Corrupt metadata is reported, never interpreted.
+//! * A tree is read node by node and only while its keys ascend, so every traversal terminates.
+
+use super::device::{Image, corruption};
+use super::exclusive::in_use::QuorumBlocks;
+use crate::failure::Failure;
+use outrider_core::error::Corruption;
+use outrider_core::format::block::{self, Magic, Promise};
+use outrider_core::format::btree::{self, Node, TreeRoot};
+use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};
+use outrider_core::format::records::{
+    ClientKey, ClientPart, ClientRecord, ClientState, LoanKey, ManifestEntry, ManifestKey, OpenSeq,
+    Pool, list,
+};
+use outrider_core::format::root::Root;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Seq};
+use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
+
+/// A volume that is read.
+pub(crate) struct Volume {
+    pub(crate) image: Image,
+    pub(crate) found: Super,
+}
+
+/// A run in the manifest.
+#[derive(Clone, Copy)]
+pub(crate) struct Run {
+    pub(crate) key: ManifestKey,
+    pub(crate) entry: ManifestEntry,
+}
+
+/// A structure that fills these bytes.
+pub(crate) fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
+where
+    T: FromBytes + Immutable + KnownLayout + Unaligned,
+{
+    T::ref_from_bytes(bytes).map_err(|_| Corruption::Bounds)
+}
+
+/// What is shown of an item of a tree.
+type Each<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Corruption> + 'a;
+
+impl Volume {
+    pub(crate) fn damaged(&self, blkno: BlockNo, what: Corruption) -> Failure {
+        let (name, what) = (self.image.name(), corruption(what));
+        Failure::new(format!(
+            "block {blkno} of {name} is damaged ({what}); outrider check finds all that is"
+        ))
+    }
+
+    /// Reads all blocks of the root ring.
+    pub(crate) fn ring(&self) -> Result<Vec<Place>, Failure> {
+        let (volume, blocks) = (self.found.volume(), self.found.blocks());
+        let read = |at| {
+            let blkno = ROOT_BLKNO.plus(at);
+            let block = self.image.read(blkno)?;
+            Ok((
+                blkno,
+                match block.0 == [0; BLOCK_BYTES] {
+                    true => Ok(None),
+                    false => Root::open(&block, &volume, blkno, blocks).map(Some),
+                },
+            ))
+        };
+        (0..2 * ROOT_PAIRS).map(read).collect()
+    }
+
+    /// The newest root.
+    pub(crate) fn newest(&self) -> Result<Root, Failure> {
+        let roots = self.ring()?.into_iter().filter_map(|(_, root)| root.ok().flatten());
+        roots.max_by_key(Root::rank).ok_or_else(|| {
+            let name = self.image.name();
+            Failure::new(format!("{name} has no valid root; outrider check says what is left"))
+        })
+    }
+
+    /// The same, if it has all that servers have confirmed. Without that, changes that were durable
+    /// are missing, and what it names may have been used for something else.
+    pub(crate) fn confirmed_root(&self) -> Result<Root, Failure> {
+        // Whoever leads writes it after the root, so it is read before.
+        let confirmed = QuorumBlocks::read(&self.image)?.confirmed(&self.found);
+        let root = self.newest()?;
+        match root.rank() < confirmed {
+            false => Ok(root),
+            true => Err(Failure::new(format!(
+                "{} lacks commit {}, which its servers have confirmed: the newest root is that of \
+                 commit {}. Is it a copy that was not made at one moment? outrider check says \
+                 what is left",
+                self.image.name(),
+                confirmed.1,
+                root.commit()
+            ))),
+        }
+    }
+
+    /// Shows each item of a tree.
+    pub(crate) fn each(
+        &self,
+        tree: &TreeRoot,
+        kind: u8,
+        each: &mut Each<'_>,
+    ) -> Result<(), Failure> {
+        let mut last = Vec::new();
+        match tree.height {
+            0 => Ok(()),
+            height => self.each_below(tree.node, height - 1, kind, &mut last, each),
+        }
+    }
+
+    fn each_below(
+        &self,
+        at: btree::BlockRef,
+        level: u8,
+        kind: u8,
+        last: &mut Vec<u8>,
+        each: &mut Each<'_>,
+    ) -> Result<(), Failure> {
+        let blkno = at.blkno();
+        let damaged = |what| self.damaged(blkno, what);
+        let block = self.image.read(blkno)?;
+        let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
+        block::open(&block, &self.found.volume(), &promise).map_err(damaged)?;
+        btree::parse(&block).map_err(damaged)?;
+        let node = Node::new(&block);
+        if node.kind() != kind || node.level() != level {
+            return Err(damaged(Corruption::Level));
+        }
+        for index in 0..node.count() {
+            if level > 0 {
+                self.each_below(node.child(index), level - 1, kind, last, each)?;
+                continue;
+            }
+            let (key, value) = node.item(index);
+            if !last.is_empty() && key <= &last[..] {
+                return Err(damaged(Corruption::Order));
+            }
+            key.clone_into(last);
+            each(key, value).map_err(damaged)?;
+        }
+        Ok(())
+    }
+
+    /// The runs, in the order of the manifest.
+    pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
+        let (root, mut runs) = (self.newest()?, Vec::new());
+        self.each(&root.fields().manifest, 3, &mut |key, value| {
+            let entry = *whole::<ManifestEntry>(value)?;
+            entry.check(self.found.blocks())?;
+            runs.push(Run { key: *whole(key)?, entry });
+            Ok(())
+        })?;
+        Ok(runs)
+    }
+
+    /// The clients that are recorded, and how.
+    pub(crate) fn recorded(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
+        let root = self.newest()?;
+        let mut clients = Vec::new();
+        self.each(&root.fields().clients, 4, &mut |key, value| {
+            let key = whole::<ClientKey>(key)?;
+            if key.part == ClientPart::Client as u8 {
+                let record = whole::<ClientRecord>(value)?;
+                let state = match ClientState::parse(record.state)? {
+                    ClientState::Mounted => "mounted",
+                    ClientState::Leaving => "leaving",
+                    ClientState::Evicted => "evicted",
+                };
+                clients.push((key.client.get(), state));
+            }
+            Ok(())
+        })?;
+        Ok(clients)
+    }
+
+    /// The first number that a change may bear which was not durable, if any mount had one open.
+    pub(crate) fn first_open(&self, root: &Root) -> Result<Option<Seq>, Failure> {
+        let mut first: Option<Seq> = None;
+        self.each(&root.fields().open_seqs, 6, &mut |_, value| {
+            let floor = Seq(whole::<OpenSeq>(value)?.floor.get());
+            first = Some(first.map_or(floor, |first| first.min(floor)));
+            Ok(())
+        })?;
+        Ok(first)
+    }
+
+    /// Blocks for file data that mounts were lent and have not used.
+    pub(crate) fn lent(&self, root: &Root) -> Result<u64, Failure> {
+        let mut blocks = 0u64;
+        self.each(&root.fields().loans, 5, &mut |key, value| {
+            if whole::<LoanKey>(key)?.pool == Pool::Data as u8 {
+                let lent: u64 = list(value)?.iter().map(|extent| extent.len()).sum();
+                blocks = blocks.saturating_add(lent);
+            }
+            Ok(())
+        })?;
+        Ok(blocks)
+    }
+
+    /// Reads a block of a run, unverified.
+    pub(crate) fn block(&self, run: &Run, index: u32) -> Result<Box<Block>, Failure> {
+        self.image.read(run.entry.extent().start().plus(index.into()))
+    }
+}
+
+/// A block of the ring, and what stands there: nothing, a root, or something else.
+pub(crate) type Place = (BlockNo, Result<Option<Root>, Corruption>);
