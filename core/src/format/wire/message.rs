@@ -31,7 +31,7 @@ mod pin;
 mod space;
 mod status;
 
-pub use client_info::{CARDS_MAX, Card, CardList};
+pub use client_info::{CARDS_MAX, Card, CardList, Program};
 pub use compact::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_DROP_TOMBSTONES, COMPACT_INPUTS_MAX,
     COMPACT_LOWERS_MAX, COMPACT_TAIL, COMPACT_UPPERS_MAX, Compact, CompactReady,

@@ -78,6 +78,10 @@ impl Server<'_> {
         from: ClientId,
     ) {
         let (mut list, mut from) = (Vec::<_, CARDS_MAX>::new(), from);
+        if from.0 == 0 {
+            // The leader's own entry, which carries its version.
+            list.extend([Card::new(b"", b"", 0)]);
+        }
         while let Some(member) = self.next_member(from) {
             if let Some(card) = self.office.cards.find(now, member.client)
                 && list.push(card).is_err()

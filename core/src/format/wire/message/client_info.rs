@@ -1,9 +1,13 @@
-//! Client information for status reports: host name, mount point and wall clock.
+//! Client information for status reports: host name, mount point, wall clock and program version.
 //!
 //! It is only displayed; no decision depends on it.
+//!
+//! Version 0.1 rejects non-zero reserved bytes in every record, but it ignores and forwards the
+//! bytes after a string's NUL. The [`Program`] is therefore stored at the end of [`Card::at`].
 
 use super::super::{Malformed, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
+use crate::format::super_block::INCOMPAT_KNOWN;
 use crate::record;
 use core::time::Duration;
 use zerocopy::FromBytes;
@@ -13,13 +17,14 @@ record! {
     /// Client information for status reports. Each string ends at its first NUL or at the end of
     /// its field.
     pub struct Card [256] {
-        /// The client ID; zero when a client sends its own information.
+        /// The client ID; zero when a client sends its own information, and in the leader's entry.
         client: U64,
         /// The host's wall clock in milliseconds since the Unix epoch; zero if it has none.
         clock_ms: U64,
         /// The host name.
         host: [u8; 64],
-        /// The mount point. If the path is too long, its tail is kept.
+        /// The mount point. If the path is too long, its tail is kept. From version 0.2 on, the
+        /// last 12 bytes are a NUL and the sender's [`Program`].
         at: [u8; 176],
     }
 }
@@ -27,17 +32,62 @@ record! {
 /// Maximum number of entries in a [`CardList`].
 pub const CARDS_MAX: usize = 16;
 
+/// Maximum length of the path in [`Card::at`] if a [`Program`] follows it.
+const PATH_BYTES_MAX: usize = 164;
+
+/// The version and the supported volume features of a node's program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Program {
+    /// Major, minor and patch number; never all zero.
+    pub version: [u8; 3],
+    /// The incompatible volume features that it supports.
+    pub incompat: u64,
+}
+
+impl Program {
+    /// This program.
+    pub const CURRENT: Program = Program {
+        version: [
+            version_number(env!("CARGO_PKG_VERSION_MAJOR")),
+            version_number(env!("CARGO_PKG_VERSION_MINOR")),
+            version_number(env!("CARGO_PKG_VERSION_PATCH")),
+        ],
+        incompat: INCOMPAT_KNOWN,
+    };
+}
+
+const fn version_number(digits: &str) -> u8 {
+    match u8::from_str_radix(digits, 10) {
+        Ok(number) => number,
+        Err(_) => panic!("a version number exceeds 255"),
+    }
+}
+
 impl Card {
-    /// Builds the information that a client sends about itself.
+    /// Builds the information that a node sends about itself, including [`Program::CURRENT`].
     #[must_use]
     pub fn new(host: &[u8], at: &[u8], clock_ms: u64) -> Card {
         let mut card =
             Card { client: 0.into(), clock_ms: clock_ms.into(), host: [0; 64], at: [0; 176] };
         let host = &host[..host.len().min(card.host.len())];
         card.host[..host.len()].copy_from_slice(host);
-        let at = &at[at.len().saturating_sub(card.at.len())..];
+        let at = &at[at.len().saturating_sub(PATH_BYTES_MAX)..];
         card.at[..at.len()].copy_from_slice(at);
+        let (version, incompat) = card.at[PATH_BYTES_MAX + 1..].split_at_mut(3);
+        version.copy_from_slice(&Program::CURRENT.version);
+        incompat.copy_from_slice(&Program::CURRENT.incompat.to_le_bytes());
         card
+    }
+
+    /// The sender's program. Returns [`None`] for version 0.1, which fills these bytes with the
+    /// path or with zeros.
+    #[must_use]
+    pub fn program(&self) -> Option<Program> {
+        let (&[nul, major, minor, patch], incompat) =
+            self.at[PATH_BYTES_MAX..].split_first_chunk()?;
+        let version = [major, minor, patch];
+        let incompat = u64::from_le_bytes(incompat.try_into().ok()?);
+        (nul == 0 && version != [0; 3]).then_some(Program { version, incompat })
     }
 
     /// Returns a copy with the clock advanced by `since`.
@@ -85,7 +135,7 @@ impl Content<'_> for Card {
     }
 }
 
-/// A list of client information, ordered by client ID.
+/// A list of client information, ordered by client ID. An entry with ID 0 describes the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CardList<'p>(&'p [Card]);
 
@@ -131,14 +181,49 @@ impl Card {
 
 #[cfg(test)]
 mod tests {
-    use super::Card;
+    use super::{Card, CardList, Content, Program};
+    use zerocopy::{FromZeros, IntoBytes};
+
+    #[test]
+    fn program_follows_path_of_any_length() {
+        for len in 0..200 {
+            let path = &[b'p'; 200][..len];
+            let card = Card::parse(Card::new(b"web1", path, 1).as_bytes()).unwrap();
+            assert_eq!(card.program(), Some(Program::CURRENT), "{len}");
+            // Version 0.1 reads the path in the same way: up to the first NUL.
+            assert_eq!(card.at(), &path[..len.min(164)]);
+        }
+    }
+
+    #[test]
+    fn version_0_1_path_is_never_taken_for_a_program() {
+        for len in 0..=176 {
+            let mut card = Card::new_zeroed();
+            card.at[..len].fill(b'p');
+            assert_eq!((card.program(), card.at().len()), (None, len));
+        }
+    }
+
+    #[test]
+    fn program_has_fixed_encoding() {
+        let mut card = Card::new_zeroed();
+        card.at[164..].copy_from_slice(&[0, 1, 2, 3, 0x11, 0, 0, 0, 0, 0, 0, 0x80]);
+        let expected = Program { version: [1, 2, 3], incompat: 1 << 63 | 0x11 };
+        assert_eq!(card.program(), Some(expected));
+    }
+
+    #[test]
+    fn list_may_start_with_leader_entry() {
+        let cards = [Card::new(b"", b"", 0), Card::SAMPLE];
+        assert_eq!(CardList::parse(cards.as_bytes()).unwrap().cards(), cards);
+    }
 
     #[test]
     fn long_host_name_keeps_head_and_long_path_keeps_tail() {
         let (host, at) = ([b'h'; 100], [&b"/first"[..], &[b'a'; 170], b"/last"].concat());
         let card = Card::new(&host, &at, 1);
         assert_eq!(card.host(), &host[..64]);
-        assert!(card.at().len() == 176 && card.at().ends_with(b"/last"));
+        assert!(card.at().len() == 164 && card.at().ends_with(b"/last"));
         let card = Card::new(b"web1", b"/data", 1);
         assert_eq!((card.host(), card.at()), (&b"web1"[..], &b"/data"[..]));
     }
