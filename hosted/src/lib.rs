@@ -1,11 +1,11 @@
-//! Outrider on Linux: what `outrider-hal` asks of a platform, from files, sockets and clocks.
+//! Outrider on Linux: the `outrider-hal` platform and the FUSE client.
 //!
 //! # Architecture invariants
 //!
-//! * `outrider-core` decides what an operation does. Keeping the kernel's caches coherent with it
-//!   is done here, in [`mount`].
-//! * The thread that drives a node never blocks in a transfer: [`platform::disk`] has threads of its own, and
-//!   [`platform::net`] only does what is ready. It sleeps in one place, [`platform::wait`].
+//! * `outrider-core` decides what an operation does. [`mount`] moves file data and keeps the
+//!   kernel's caches coherent with the core's locks.
+//! * The thread that drives a node never blocks on I/O: [`platform::disk`] has its own threads, and
+//!   [`platform::net`] is non-blocking. The thread sleeps only in [`platform::wait`].
 
 pub mod fuse;
 pub mod mount;

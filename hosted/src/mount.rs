@@ -1,46 +1,60 @@
-//! A mount: what a kernel asks through FUSE goes to a core, what the core says goes back, and file
-//! data go between the kernel's memory and the device.
+//! The mount: connects the kernel's FUSE requests to a core, and moves file data between request
+//! buffers and the device.
 //!
 //! ```text
-//!   kernel -> readers -> FrontEnd -- [ queue ] -- lend memory, submit, step --> core (locked)
-//!                                                                                |
-//!   kernel <-- reply <-- FrontEnd <----------------- Done -----------------------+
-//!                           |   <--------------- Ask --------> /proc ------------+
-//!                           +-- movers <-------- Transfer -----------------------+
+//!   kernel -> readers -> FrontEnd -> [ file queue ] -> [ slot queue ] -- submit --> core (locked)
+//!                                                                                     |
+//!   kernel <-- reply <-- FrontEnd <----------------- Done ----------------------------+
+//!                           |   <--------------- Ask --------> /proc -----------------+
+//!                           +-- I/O workers <--- Transfer ----------------------------+
 //!                                 pread, pwrite, then Transferred
 //! ```
 //!
+//! `dispatch` lists the stages of a request in order. [`coherence`] keeps the kernel's caches
+//! coherent with the cluster locks.
+//!
 //! # Invariants
 //!
-//! * Some thread always reads requests: one that finds no free slot in the core for its user
-//!   waits in a queue, and nothing but memory and a lock held for microseconds stands between a
-//!   request and the core. Only who leaves another thread reading waits for the device itself, for
-//!   what its own request reads: that spares two switches of threads.
-//! * What waits in the queue is bounded by the kernel: each request stands for a process that waits
-//!   for it, or is one of the background requests whose number was agreed on.
-//! * Lending memory to the core never waits. Data of a write stay where the kernel put them.
-//! * Data are moved outside the core's lock. The core hears of it after the last byte, or, of most
-//!   writes, when they are taken: see [`behind`](crate::platform::write_behind).
-//! * Every request is answered once, and its memory is back before that.
+//! * Some thread always reads requests. A request that conflicts with cached pages, or finds no
+//!   free slot in the core for its user, waits in a queue and occupies no thread.
+//! * A reader blocks on the device only after it has handed off the reader token, and only for its
+//!   own request's read. That saves two context switches.
+//! * The kernel bounds the queues: each request has a waiting process, or is one of the negotiated
+//!   number of background requests.
+//! * Allocating a buffer for the core never blocks. The core never sees write data, which stays in
+//!   the request's buffer.
+//! * Data is transferred outside the core's lock. The core is resumed after the last byte or, for
+//!   most writes, when [write-behind](crate::platform::write_behind) accepts them.
+//! * Every request that takes a reply gets exactly one. The core and the I/O workers have returned
+//!   its buffers by then.
 //!
-//! # Order of locks
+//! # Lock order
 //!
-//! The queue's lock comes before the core's. A transfer takes `starved`, then `pending`, then the
-//! lock of the free memory. The others are held for one push or pop.
+//! * `queue`, then the core's lock.
+//! * `starved`, then `pending`, then the buffer pool's lock.
+//! * `pending`, then the page records in [`coherence`].
+//! * The I/O workers' job queue, then the write-behind state.
 //!
-//! # What a mount tells of itself
+//! While `queue` is held, a submission also briefly takes `pending` and the locks of the buffer
+//! pool, [`coherence`] and the invalidation pool. Nothing acquires `queue` or the core's lock under
+//! any of these.
 //!
-//! Extended attributes of the root, which are in no list and don't reach the core, so that they can
-//! be read whatever it waits for: `outrider.pid`, the process to wait for after unmounting,
-//! `outrider.snapshot`, whether it is one that has no server, and for user 0 `outrider.counters`
-//! and `outrider.statfs` (lines of a name and a value), `outrider.latencies` (how long each kind of
-//! operation took), and `outrider.locks.SKIP` (a line for each lock but the first so many, as many
-//! as fit).
+//! # Status attributes
 //!
-//! What is known of inodes by their number is asked by names of extended attributes as well, and
-//! answered by the core: see `queries`.
+//! The root has unlisted extended attributes that do not go through the core's request slots, so
+//! they can be read even while the core is blocked:
 //!
-//! What this module deliberately doesn't know: what an operation does, and who drives the core.
+//! | attribute | contents | readable by |
+//! |---|---|---|
+//! | `outrider.pid` | the process to wait for after unmounting | all |
+//! | `outrider.snapshot` | whether this is a snapshot mount, without a server | all |
+//! | `outrider.read_only` | whether the process rejects all changes | all |
+//! | `outrider.counters`, `outrider.statfs` | lines of a name and a value | root |
+//! | `outrider.latencies` | a latency histogram for each operation | root |
+//! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP, as many as fit | privileged callers |
+//!
+//! Queries by inode number also use extended attributes, but the core answers them.
+//! `control::queries` describes them, and defines which callers are privileged.
 
 mod atime;
 mod blocking_pool;

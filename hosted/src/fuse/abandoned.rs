@@ -1,16 +1,14 @@
-//! The connection of a mount whose process has died, in the hands of another process.
+//! Shutdown of a dead mount's FUSE connection by another process.
 //!
-//! Linux ends the calls that are under way on a connection that is closed with ECONNABORTED, which
-//! programs know from sockets, and later ones with ENOTCONN. Answered here, all get the latter.
+//! When a connection is closed, Linux fails the calls in flight with ECONNABORTED, which programs
+//! expect only from sockets, and later calls with ENOTCONN. This module fails all with ENOTCONN.
 //!
-//! And a thread that has the kernel forget something may wait for an answer of its own process,
-//! where no signal reaches it. Killed then, the process would stay for ever, and its programs too.
+//! A thread that sends an invalidation can also be waiting uninterruptibly for a reply from its own
+//! process. If that process is killed, it and its callers hang until the connection is aborted.
 //!
 //! # Invariants
 //!
-//! * The connection is closed after a bounded time, however many programs keep asking.
-//!
-//! What this module deliberately doesn't know: what was asked.
+//! * The connection is closed within a bounded time, even if requests keep arriving.
 
 use super::buffer::BUFFER_BYTES;
 use super::mounting::{NamespacePin, open_abort_file};
@@ -24,20 +22,20 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Who waited in the kernel behind another's call has asked by then.
-const QUIET: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
-const LONGEST: Duration = Duration::from_millis(200);
+/// Time for a call that was blocked behind another in the kernel to send its request.
+const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How another process finds a mount's connection.
+/// Identifies a mount's connection to another process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection {
-    /// Among what the mount's process has open.
+    /// The `/dev/fuse` descriptor in the mount's process.
     pub fd: RawFd,
-    /// Among the kernel's.
+    /// The kernel's connection number.
     pub number: u32,
 }
 
-/// What it has of it, as far as the system lets it.
+/// Another process's handles on a connection. Each is present only if the system permits it.
 #[derive(Debug)]
 pub struct Spare {
     device: Option<OwnedFd>,
@@ -46,7 +44,7 @@ pub struct Spare {
 }
 
 impl Spare {
-    /// Of this process, while it lives.
+    /// Acquires the handles from `process`, a pidfd of the running mount.
     #[must_use]
     pub fn take(process: &OwnedFd, connection: Connection) -> Spare {
         let _pin = NamespacePin::new().ok();
@@ -57,40 +55,41 @@ impl Spare {
         Spare { device, abort, _pin }
     }
 
-    /// Refuses all that is asked of a process that has died, or is dying.
+    /// Fails all requests to a dead or dying mount, and aborts the connection.
     pub fn wind_up(&self) {
         self.device.iter().for_each(refuse_all);
         if let Some(abort) = &self.abort {
-            // It may have ended before.
+            // The connection may have ended already.
             let _ = write(abort, b"1");
         }
     }
 }
 
 fn has_ended(connection: &OwnedFd) -> bool {
-    // Errors are reported without being asked for.
+    // poll(2) reports errors even with an empty event mask.
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::new(connection, PollFlags::empty())], Some(&at_once)) == Ok(1)
 }
 
 fn refuse_all(connection: &OwnedFd) {
-    let say = |unique, error| {
+    let send = |unique, error| {
         let header = OutHeader { len: size_of::<OutHeader>() as u32, error, unique };
-        // Not everything takes an answer, and who gets none is told by the kernel.
+        // Some requests take no reply, and the abort fails any that is missed here.
         let _ = write(connection, header.as_bytes());
     };
     if fcntl_setfl(connection, OFlags::NONBLOCK).is_err() {
         return;
     }
-    // What the dead process had read comes again, from Linux 6.9 on.
-    say(0, notify::RESEND);
+    // From Linux 6.9, this requeues the requests that the dead process had read.
+    send(0, notify::RESEND);
     let (began, mut message) = (Instant::now(), vec![0; 2 * BUFFER_BYTES]);
-    let is_asked = || poll(&mut [PollFd::new(connection, PollFlags::IN)], Some(&QUIET)) == Ok(1);
-    while began.elapsed() < LONGEST && is_asked() {
+    let has_request =
+        || poll(&mut [PollFd::new(connection, PollFlags::IN)], Some(&IDLE_TIMEOUT)) == Ok(1);
+    while began.elapsed() < DRAIN_TIMEOUT && has_request() {
         match read(connection, &mut message) {
             Ok(len) => {
                 if let Ok((header, _)) = InHeader::read_from_prefix(&message[..len]) {
-                    say(header.unique, -Errno::NOTCONN.raw_os_error());
+                    send(header.unique, -Errno::NOTCONN.raw_os_error());
                 }
             }
             Err(Errno::NOENT | Errno::INTR | Errno::AGAIN) => {}

@@ -1,16 +1,17 @@
 //! Detection of the requests that count as an access for `relatime`.
 //!
-//! Linux leaves access times to a FUSE daemon, and does not tell it about a remount. So the mount
+//! Linux leaves access times to a FUSE daemon, and does not notify it of a remount. So the mount
 //! table decides: while it shows this file system only as read-only or `noatime`, no read counts.
 
 use super::mounting::Options;
 use super::wire::{InHeader, ReadIn, opcode};
+use crate::sync::locked;
 use crate::sys::mountinfo::mounts;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use zerocopy::FromBytes;
 
 /// The access time settings of a mount that keeps access times.
@@ -60,7 +61,7 @@ impl Relatime {
     }
 
     fn is_enabled(&self) -> bool {
-        let mut is_enabled = self.is_enabled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_enabled = locked(&self.is_enabled);
         let mut table = [PollFd::new(&self.table, PollFlags::PRI)];
         if poll(&mut table, Some(&Timespec::default())) != Ok(0)
             && let Ok(mut ours) = mounts()

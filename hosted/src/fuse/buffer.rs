@@ -1,26 +1,25 @@
-//! Memory for requests' data, aligned so that it can be written to a device directly, and used
-//! again.
+//! Request buffers, aligned for direct I/O, and a pool that reuses the large ones.
 //!
 //! # Invariants
 //!
-//! * Taking a buffer never waits: a reader that waited for one could be waiting for a write that
-//!   can only end when another request has been read. Up to [`KEPT`] large buffers are kept for the
-//!   next user; all others come from the heap, bounded by how many processes are inside write(2) at
-//!   a time.
+//! * Allocation never blocks. A reader that waited for a buffer could be waiting for a write that
+//!   completes only after another request has been read. The pool keeps up to [`POOLED_MAX`] large
+//!   buffers. All others come from the heap, bounded by the number of concurrent write(2) calls.
 
+use crate::sync::locked;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-/// Bytes of a pool's buffers: the largest write.
+/// Size of a pooled buffer: the largest write.
 pub(super) const BUFFER_BYTES: usize = outrider_core::client::op::IO_BYTES_MAX as usize;
 
-/// Buffers that a pool keeps.
-const KEPT: usize = 18;
-/// What direct transfers want.
+/// Most free buffers in a pool.
+const POOLED_MAX: usize = 18;
+/// Alignment for direct I/O.
 const ALIGN: usize = 4096;
 
-/// Memory that was lent to a request. Its start is aligned to a page.
+/// A request's buffer. It starts at a page boundary.
 pub struct Buffer {
     bytes: Vec<u8>,
     start: usize,
@@ -28,54 +27,54 @@ pub struct Buffer {
     pool: Option<Arc<Pool>>,
 }
 
-/// Where buffers of [`BUFFER_BYTES`] go when they are dropped.
+/// Free list of buffers of [`BUFFER_BYTES`]. They return to it when dropped.
 #[derive(Default)]
 pub(super) struct Pool(Mutex<Vec<Vec<u8>>>);
 
 impl Buffer {
-    /// Zeroed memory of this size.
+    /// A zeroed buffer of `len` bytes.
     #[must_use]
     pub fn new(len: usize) -> Buffer {
-        Buffer::around(vec![0; len + ALIGN], len, None)
+        Buffer::align(vec![0; len + ALIGN], len, None)
     }
 
     /// A copy of these bytes.
     #[must_use]
     pub fn copy(bytes: &[u8]) -> Buffer {
-        let mut buffer = Buffer::around(Vec::with_capacity(bytes.len() + ALIGN), bytes.len(), None);
+        let mut buffer = Buffer::align(Vec::with_capacity(bytes.len() + ALIGN), bytes.len(), None);
         buffer.bytes.resize(buffer.start, 0);
         buffer.bytes.extend_from_slice(bytes);
         buffer
     }
 
-    /// No more than its first bytes.
+    /// Shortens the buffer to at most `len` bytes.
     #[must_use]
     pub fn cut(mut self, len: usize) -> Buffer {
         self.len = self.len.min(len);
         self
     }
 
-    fn around(bytes: Vec<u8>, len: usize, pool: Option<Arc<Pool>>) -> Buffer {
+    fn align(bytes: Vec<u8>, len: usize, pool: Option<Arc<Pool>>) -> Buffer {
         let start = bytes.as_ptr().addr().next_multiple_of(ALIGN) - bytes.as_ptr().addr();
         Buffer { bytes, start, len, pool }
     }
 }
 
 impl Pool {
-    /// A buffer of [`BUFFER_BYTES`], whatever it held before still in it.
+    /// A buffer of [`BUFFER_BYTES`]. A reused one is not cleared.
     pub(super) fn take(self: &Arc<Pool>) -> Buffer {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let bytes = kept.unwrap_or_else(|| vec![0; BUFFER_BYTES + ALIGN]);
-        Buffer::around(bytes, BUFFER_BYTES, Some(Arc::clone(self)))
+        let free = locked(&self.0).pop();
+        let bytes = free.unwrap_or_else(|| vec![0; BUFFER_BYTES + ALIGN]);
+        Buffer::align(bytes, BUFFER_BYTES, Some(Arc::clone(self)))
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
         if let Some(pool) = &self.pool {
-            let mut kept = pool.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if kept.len() < KEPT {
-                kept.push(std::mem::take(&mut self.bytes));
+            let mut free = locked(&pool.0);
+            if free.len() < POOLED_MAX {
+                free.push(std::mem::take(&mut self.bytes));
             }
         }
     }

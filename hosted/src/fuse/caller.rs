@@ -19,15 +19,17 @@ fn status(pid: u32) -> Option<Status> {
     Process::thread(pid)?.status().ok()
 }
 
-/// User and group in requests to a mount that can be id-mapped, but for those that make something.
-const UNSAID: u32 = u32::MAX;
+/// `FUSE_INVALID_UIDGID`: the user and group in requests to a mount that allows id-mapping, except
+/// in requests that create an inode.
+const INVALID_ID: u32 = u32::MAX;
 
-/// Who asks. Where the kernel doesn't say and it matters, it is who the thread is on this host.
+/// The caller of a request. If the kernel omits ids that the operation needs, they are read from
+/// `/proc`.
 pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
-    if header.uid != UNSAID {
+    if header.uid != INVALID_ID {
         return Caller::checked(header.uid, header.gid, header.pid);
     }
-    let matters = match op {
+    let needs_ids = match op {
         Op::Setattr { .. } | Op::Setxattr { .. } | Op::Listxattr { .. } | Op::Fallocate { .. } => {
             true
         }
@@ -36,8 +38,8 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
         }
         _ => false,
     };
-    let status = matters.then(|| status(header.pid)).flatten();
-    let (uid, gid) = status.and_then(|status| status.fs_ids()).unwrap_or((UNSAID, UNSAID));
+    let status = needs_ids.then(|| status(header.pid)).flatten();
+    let (uid, gid) = status.and_then(|status| status.fs_ids()).unwrap_or((INVALID_ID, INVALID_ID));
     Caller { mapped: true, ..Caller::checked(uid, gid, header.pid) }
 }
 
@@ -54,23 +56,21 @@ pub fn is_dying(pid: u32) -> bool {
     has_fatal_signal(pid) == Some(true)
 }
 
-/// Numbers of ftruncate(2): this program's, and that of 32-bit programs on x86-64 and ARM64, where
-/// those calls of 64-bit programs that bear them change no file's size.
+/// System call numbers of ftruncate(2): the native one, and those of 32-bit programs on x86-64 and
+/// ARM64. The 64-bit calls with the latter numbers change no file's size.
 const FTRUNCATE: [i64; 3] = [SYS_ftruncate, 93, 194];
 
-/// How often, and for how long each time, a thread is waited for that has not come to rest yet
-/// after its request was sent.
-const LOOKS: u32 = 20;
-const REST: Duration = Duration::from_micros(100);
+/// Number and interval of polls for a thread that has sent its request but is not yet asleep.
+const POLLS_MAX: u32 = 20;
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// Whether the thread, which waits for an answer, is in ftruncate(2). Of one that can't be seen
-/// that is not believed.
+/// Whether a thread that waits for a reply is in ftruncate(2). False if it cannot be observed.
 #[must_use]
 pub fn is_truncating(pid: u32) -> bool {
     let Some(thread) = Process::thread(pid) else { return false };
-    for _ in 0..LOOKS {
+    for _ in 0..POLLS_MAX {
         match thread.read("syscall") {
-            Ok(call) if call.starts_with("running") => sleep(REST),
+            Ok(call) if call.starts_with("running") => sleep(POLL_INTERVAL),
             Ok(call) => {
                 let number = call.split_ascii_whitespace().next();
                 return number.is_some_and(|number| {
@@ -88,7 +88,7 @@ mod tests {
     use super::{has_fatal_signal, is_truncating};
 
     #[test]
-    fn what_the_process_says_of_itself_is_found() {
+    fn thread_state_is_read_from_proc() {
         assert_eq!([std::process::id(), 0].map(has_fatal_signal), [Some(false), None]);
         assert!(!is_truncating(std::process::id()) && !is_truncating(0));
     }

@@ -1,11 +1,8 @@
-//! From the bytes of a kernel's request to a file operation.
+//! Decoding of FUSE requests into file operations.
 //!
 //! # Invariants
 //!
-//! * Any bytes may come: what is too short, unknown or out of range becomes a refusal with an
-//!   errno, never a panic.
-//!
-//! What this module deliberately doesn't know: how requests are read, and who executes them.
+//! * No input causes a panic. A short, unknown or out-of-range request is rejected with an errno.
 
 use super::buffer::Buffer;
 use super::chattr::{self, Dialect};
@@ -22,69 +19,70 @@ use outrider_core::format::{ClientId, Ino};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
-/// What a message asks for.
+/// A decoded request.
 pub(super) enum Message {
-    /// A file operation, with the memory it is lent and the form of its answer.
+    /// A file operation, with its buffer and the format of its reply.
     Operation(Op, Memory, Form),
-    /// Several lookups are given back.
+    /// Inodes, and the lookup counts to subtract from them.
     Forget(Vec<(Ino, u64)>),
-    /// A process has closed a descriptor of a file, by which its locks of ranges end: then this.
+    /// FLUSH: releases the fcntl(2) locks of this inode and owner, then runs the operation.
     Close(Ino, u64, Op),
-    /// A program asks about a lock of a file.
+    /// A file lock request.
     Lock(Want, FileLock),
-    /// Nobody waits any more for the request with this number.
+    /// The thread waiting for the request with this id has received a signal.
     Interrupt(u64),
-    /// All changes of the mount are to be made durable.
+    /// Make all changes of the mount durable.
     Syncfs,
-    /// The connection ends.
+    /// The connection is ending.
     Destroy,
-    /// It can't be done.
+    /// An invalid or unsupported request.
     Refused(Errno),
 }
 
-/// What memory an operation is lent.
+/// The buffer that an operation needs.
 #[derive(Debug)]
 pub(super) enum Memory {
-    /// None.
+    /// No buffer.
     None,
-    /// Room for an answer of this size.
+    /// An output buffer of this size.
     Room(usize),
-    /// What came with the request.
+    /// A copy of the request's payload.
     Payload(Buffer),
-    /// What came behind the first [`HEAD_BYTES`] of a WRITE: the reader has it already.
+    /// This many bytes of WRITE data, after the first [`HEAD_BYTES`], already in the reader's
+    /// receive buffer.
     Landed(usize),
 }
 
-/// What the answer to an operation looks like, where that isn't told by the reply itself.
+/// The wire format of a reply, where the core's reply does not determine it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// As the reply says.
+    /// The core's reply determines the format.
     Plain,
-    /// Data that a program wants from the device itself: O_DIRECT.
+    /// Data of an O_DIRECT read, which must come from the device.
     Direct,
-    /// A list of directory entries.
+    /// A directory listing.
     Entries,
-    /// Attributes, with the time when the file was made.
+    /// STATX attributes, which include the birth time.
     Birth,
-    /// That of an ioctl, with the file's protection if that was asked for.
+    /// An ioctl reply, with the file's protection if the ioctl is a getter.
     Ioctl(Option<&'static Dialect>),
-    /// An open file, with flags for the kernel, which depend on whether it is open for writing.
+    /// An open file. The fields determine its `FOPEN_*` flags.
     File { writes: bool, direct: bool, caching: Caching },
 }
 
-/// What an open file does with the pages that the kernel has of it. Mappings always use them.
+/// An open file's use of the page cache. Mappings always use it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caching {
-    /// It drops those that are there when it is opened; reads and writes go past them.
+    /// The open drops cached pages. Reads and writes bypass the cache.
     Drops,
-    /// It leaves them; reads and writes go past them.
+    /// The open keeps cached pages. Reads and writes bypass the cache.
     Keeps,
-    /// It reads through them.
+    /// Reads go through the cache.
     Reads,
 }
 
 impl Form {
-    /// The same, and the kernel says whenever a descriptor is closed: its process may have locks.
+    /// Makes the kernel send FLUSH on every close of the file, because the process may hold locks.
     pub(super) fn closed_aloud(self) -> Form {
         match self {
             Form::File { direct, caching, .. } => Form::File { writes: true, direct, caching },
@@ -96,7 +94,7 @@ impl Form {
 /// Bytes before the data of a WRITE.
 pub(super) const HEAD_BYTES: usize = size_of::<InHeader>() + size_of::<wire::WriteIn>();
 
-/// Reads the parts of a request, one behind the other.
+/// A cursor over the parts of a request.
 struct Parts<'a>(&'a [u8]);
 
 impl<'a> Parts<'a> {
@@ -124,9 +122,8 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// What the message with this header and body asks for. Of a WRITE the body is only what stands
-/// before the data, and `landed` says how many bytes of data came behind it.
-pub(super) fn decode(header: &InHeader, body: &[u8], landed: usize) -> Message {
+/// Decodes a request. For a WRITE, `body` excludes the data, and `data_len` is its length.
+pub(super) fn decode(header: &InHeader, body: &[u8], data_len: usize) -> Message {
     let mut parts = Parts(body);
     let decoded = match header.opcode {
         opcode::FORGET | opcode::BATCH_FORGET => decode_forget(header, &mut parts),
@@ -142,7 +139,7 @@ pub(super) fn decode(header: &InHeader, body: &[u8], landed: usize) -> Message {
         | opcode::FSYNC
         | opcode::FSYNCDIR
         | opcode::FALLOCATE
-        | opcode::LSEEK => decode_data(header, &mut parts, landed),
+        | opcode::LSEEK => decode_data(header, &mut parts, data_len),
         opcode::SETXATTR | opcode::GETXATTR | opcode::LISTXATTR | opcode::REMOVEXATTR => {
             decode_xattr(header, &mut parts)
         }
@@ -154,7 +151,7 @@ pub(super) fn decode(header: &InHeader, body: &[u8], landed: usize) -> Message {
         | opcode::RELEASEDIR
         | opcode::READDIR
         | opcode::READDIRPLUS => decode_open(header, &mut parts),
-        _ => decode_tree(header, &mut parts),
+        _ => decode_metadata(header, &mut parts),
     };
     decoded.unwrap_or_else(Message::Refused)
 }
@@ -177,12 +174,12 @@ fn decode_forget(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Er
     Ok(Message::Forget(forgets))
 }
 
-/// Names and attributes.
-fn decode_tree(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
+/// Decodes namespace and attribute requests.
+fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
     let ino = Ino(header.nodeid);
     Ok(plain(match header.opcode {
         opcode::LOOKUP => match parts.0 {
-            // For who has kept a number.
+            // Sent to resolve an NFS file handle.
             b".\0" => Op::Find { ino, parent: false },
             b"..\0" => Op::Find { ino, parent: true },
             _ => Op::Lookup { dir: ino, name: parts.name()? },
@@ -193,16 +190,16 @@ fn decode_tree(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
         }
         opcode::SETATTR => decode_setattr(ino, &parts.record()?)?,
         opcode::IOCTL => {
-            let (op, asked) = chattr::decode(ino, &parts.record()?, parts.0)?;
-            return Ok(Message::Operation(op, Memory::None, Form::Ioctl(asked)));
+            let (op, getter) = chattr::decode(ino, &parts.record()?, parts.0)?;
+            return Ok(Message::Operation(op, Memory::None, Form::Ioctl(getter)));
         }
         opcode::ACCESS => {
             let args: wire::AccessIn = parts.record()?;
             Op::Access { ino, mask: (args.mask & 7) as u8 }
         }
         opcode::READLINK => {
-            let room = Memory::Room(TARGET_BYTES_MAX);
-            return Ok(Message::Operation(Op::Readlink { ino }, room, Form::Plain));
+            let output = Memory::Room(TARGET_BYTES_MAX);
+            return Ok(Message::Operation(Op::Readlink { ino }, output, Form::Plain));
         }
         opcode::SYMLINK => {
             let name = parts.name()?;
@@ -288,10 +285,10 @@ fn decode_setattr(ino: Ino, args: &wire::SetattrIn) -> Result<Op, Errno> {
     Ok(Op::Setattr { ino, handle: has(fattr::FH).then_some(Handle(args.fh)), set })
 }
 
-/// Open files and directories.
+/// Decodes open, release and readdir requests.
 fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
     let ino = Ino(header.nodeid);
-    let (op, form) = match header.opcode {
+    let (op, format) = match header.opcode {
         opcode::OPEN => {
             let args: wire::OpenIn = parts.record()?;
             let how = open_how(args.flags, args.open_flags);
@@ -331,11 +328,11 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
             let args: wire::ReadIn = parts.record()?;
             let plus = header.opcode == opcode::READDIRPLUS;
             let op = Op::Readdir { ino, handle: Handle(args.fh), from: args.offset, plus };
-            let room = Memory::Room(args.size.min(IO_BYTES_MAX) as usize);
-            return Ok(Message::Operation(op, room, Form::Entries));
+            let output = Memory::Room(args.size.min(IO_BYTES_MAX) as usize);
+            return Ok(Message::Operation(op, output, Form::Entries));
         }
     };
-    Ok(Message::Operation(op, Memory::None, form))
+    Ok(Message::Operation(op, Memory::None, format))
 }
 
 fn file(how: &OpenHow, flags: u32) -> Form {
@@ -362,8 +359,12 @@ fn open_how(flags: u32, open_flags: u32) -> OpenHow {
     }
 }
 
-/// What reads, writes or places file data.
-fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Result<Message, Errno> {
+/// Decodes requests on file data.
+fn decode_data(
+    header: &InHeader,
+    parts: &mut Parts<'_>,
+    data_len: usize,
+) -> Result<Message, Errno> {
     let ino = Ino(header.nodeid);
     Ok(plain(match header.opcode {
         opcode::READ => {
@@ -372,17 +373,17 @@ fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Resul
                 return Err(Errno::INVAL);
             }
             let (handle, at, len) = (Handle(args.fh), args.offset, args.size);
-            // What goes into pages is read for no process in particular.
+            // A page cache read has no lock owner.
             let op = match args.read_flags & wire::READ_LOCKOWNER {
                 0 => Op::ReadPages { ino, handle, at, len, stores: false },
                 _ => Op::Read { ino, handle, at, len },
             };
-            let form = if args.flags & open::DIRECT != 0 { Form::Direct } else { Form::Plain };
-            return Ok(Message::Operation(op, Memory::None, form));
+            let format = if args.flags & open::DIRECT != 0 { Form::Direct } else { Form::Plain };
+            return Ok(Message::Operation(op, Memory::None, format));
         }
         opcode::WRITE => {
             let args: wire::WriteIn = parts.record()?;
-            if args.size as usize != landed {
+            if args.size as usize != data_len {
                 return Err(Errno::INVAL);
             }
             let at = if args.write_flags & wire::WRITE_CACHE != 0 {
@@ -398,10 +399,10 @@ fn decode_data(header: &InHeader, parts: &mut Parts<'_>, landed: usize) -> Resul
                 at,
                 len: args.size,
                 clear_setid: args.write_flags & wire::WRITE_KILL_SUIDGID != 0,
-                // No FSYNC follows, as it would if the kernel kept the data.
+                // No FSYNC follows: the kernel sends one only after a cached write.
                 sync: args.flags & open::DATA_SYNC != 0,
             };
-            return Ok(Message::Operation(op, Memory::Landed(landed), Form::Plain));
+            return Ok(Message::Operation(op, Memory::Landed(data_len), Form::Plain));
         }
         opcode::FLUSH => {
             let args: wire::FlushIn = parts.record()?;
@@ -455,7 +456,7 @@ fn decode_lock(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
     if span.first > span.last {
         return Err(Errno::INVAL);
     }
-    // The kernel may give the name of an open file that is gone to another before it says so.
+    // The kernel can reuse a closed file's owner id before it sends RELEASE, so use the handle.
     let (family, id) = match args.lk_flags & wire::lock::FLOCK != 0 {
         true => (Family::Whole, args.fh),
         false => (Family::Ranges, args.owner),
@@ -473,11 +474,11 @@ fn decode_lock(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
 
 fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
     let ino = Ino(header.nodeid);
-    let room = |size: u32| match size {
+    let output = |size: u32| match size {
         0 => Memory::None,
-        _ => Memory::Room((size as usize).min(BYTES_LISTED_MAX)),
+        _ => Memory::Room((size as usize).min(XATTR_LIST_MAX)),
     };
-    let (op, memory) = match header.opcode {
+    let (op, buffer) = match header.opcode {
         opcode::SETXATTR => {
             let args: wire::SetxattrIn = parts.record()?;
             let name = parts.xattr_name()?;
@@ -495,21 +496,21 @@ fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Err
         }
         opcode::GETXATTR => {
             let args: wire::GetxattrIn = parts.record()?;
-            (Op::Getxattr { ino, name: parts.xattr_name()? }, room(args.size))
+            (Op::Getxattr { ino, name: parts.xattr_name()? }, output(args.size))
         }
         opcode::LISTXATTR => {
             let args: wire::GetxattrIn = parts.record()?;
-            (Op::Listxattr { ino }, room(args.size))
+            (Op::Listxattr { ino }, output(args.size))
         }
         _ => (Op::Removexattr { ino, name: parts.xattr_name()? }, Memory::None),
     };
-    Ok(Message::Operation(op, memory, Form::Plain))
+    Ok(Message::Operation(op, buffer, Form::Plain))
 }
 
-/// Longest list of names, and more than the longest value: what the kernel takes.
-const BYTES_LISTED_MAX: usize = 65536;
+/// The kernel's limit for a list of xattr names. It exceeds the longest value.
+const XATTR_LIST_MAX: usize = 65536;
 
-/// The errno of an outcome.
+/// The errno for an operation's error.
 pub(super) fn errno(error: OpError) -> Errno {
     match error {
         OpError::NotPermitted => Errno::PERM,
@@ -563,8 +564,8 @@ mod tests {
         words.chain(rest.iter().copied()).collect()
     }
 
-    fn operation(opcode: u32, body: &[u8], landed: usize) -> Result<Op, Errno> {
-        match decode(&header(opcode), body, landed) {
+    fn operation(opcode: u32, body: &[u8], data_len: usize) -> Result<Op, Errno> {
+        match decode(&header(opcode), body, data_len) {
             Message::Operation(op, _, _) | Message::Close(_, _, op) => Ok(op),
             Message::Refused(errno) => Err(errno),
             Message::Forget(_)
@@ -577,20 +578,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_an_operation_or_refused(
+        fn arbitrary_bytes_decode_or_are_rejected(
             opcode in 0..60u32,
             body in prop::collection::vec(prop_oneof![Just(0), any::<u8>()], 0..300),
-            landed in 0..300usize,
+            data_len in 0..300usize,
         ) {
-            let message = decode(&header(opcode), &body, landed);
-            if let Message::Operation(_, Memory::Room(room), _) = message {
-                prop_assert!(room <= 1 << 20);
+            let message = decode(&header(opcode), &body, data_len);
+            if let Message::Operation(_, Memory::Room(output), _) = message {
+                prop_assert!(output <= 1 << 20);
             }
         }
     }
 
     #[test]
-    fn a_create_says_how_the_file_is_opened_and_for_whom() {
+    fn create_decodes_flags_mode_and_umask() {
         let flags = 0o1000 | 0o200 | 1;
         let body = words(&[flags, 0o104_755, 0o22, 1], b"name\0");
         let op = Op::Create {
@@ -604,20 +605,20 @@ mod tests {
     }
 
     #[test]
-    fn an_append_goes_to_the_end_unless_pages_are_written_back() {
+    fn o_append_targets_eof_except_for_page_write_back() {
         for (write_flags, at) in [(0, WriteAt::End), (1, WriteAt::Mapped(9))] {
             let body = words(&[7, 0, 9, 0, 100, write_flags, 0, 0, 0o2000, 0], &[]);
             let Ok(Op::Write { at: given, len, .. }) = operation(opcode::WRITE, &body, 100) else {
                 panic!("not a write");
             };
             assert_eq!((given, len), (at, 100));
-            // Data that are cut off.
+            // Truncated data.
             assert_eq!(operation(opcode::WRITE, &body, 99), Err(Errno::INVAL));
         }
     }
 
     #[test]
-    fn a_write_through_a_synchronous_descriptor_is_to_be_durable() {
+    fn o_sync_and_o_dsync_make_writes_synchronous() {
         for (flags, expected) in [(0o2001, false), (0o10001, true), (0o4_010_001, true)] {
             let body = words(&[7, 0, 9, 0, 100, 0, 0, 0, flags, 0], &[]);
             let Ok(Op::Write { sync, .. }) = operation(opcode::WRITE, &body, 100) else {
@@ -628,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_its_errno() {
+    fn invalid_requests_map_to_errno() {
         let long = [&[b'n'; 256][..], b"\0"].concat();
         assert_eq!(operation(opcode::LOOKUP, &long, 0), Err(Errno::NAMETOOLONG));
         assert_eq!(operation(opcode::LOOKUP, b"unended", 0), Err(Errno::INVAL));

@@ -1,16 +1,15 @@
-//! The connection to the kernel: threads that read requests, answers by number, and the life of a
-//! mount.
+//! The FUSE connection: reader threads, replies by request id, and the mount's lifecycle.
 //!
 //! ```text
-//!   attach -> greet (INIT) -> readers run -- the kernel ends the connection --> readers have ended
-//!                                            (unmounted, or aborted)
+//!   attach -> INIT -> readers run -- the kernel ends the connection --> readers exit
+//!                                        (unmount or abort)
 //! ```
 //!
 //! # Invariants
 //!
-//! * A request is in the table from before the file system hears of it until its answer: an answer
-//!   is written at most once. An interrupt for a request that the file system doesn't know is sent
-//!   back to the kernel.
+//! * A request is in `Device::in_flight` from before the file system receives it until its reply,
+//!   so it gets at most one reply.
+//! * An interrupt for a request that the file system does not know is answered with EAGAIN.
 
 use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
@@ -20,6 +19,7 @@ use super::mounting::{self, Detach, MountPoint, Options};
 use super::reader_token::Intake;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
+use crate::sync::locked;
 use negotiate::{LOCKS, WANTED, greet};
 use outrider_core::client::op::{OpError, Reply, RequestId, Valid};
 use outrider_core::lock::client::kernel_cache::BRIEF;
@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use superblock::Superblock;
 use zerocopy::IntoBytes;
@@ -41,50 +41,50 @@ mod superblock;
 
 pub use superblock::{PendingReply, SuperblockHandler};
 
-/// Threads that read requests by turns.
+/// Number of reader threads. One reads at a time.
 const READERS: usize = 4;
 
-/// The kernel's device, and the requests under way.
+/// `/dev/fuse`, and the requests in flight.
 #[derive(Debug)]
 pub(super) struct Device {
     pub(super) fd: OwnedFd,
     in_flight: Mutex<BTreeMap<u64, Form>>,
-    /// The kernel can be told that a name has expired.
+    /// The kernel supports expire-only invalidation of entries.
     pub(super) expires: AtomicBool,
     caching: Caching,
     caches_mutable_files: bool,
-    /// The connection was ended while something was mounted.
+    /// The connection was aborted while the file system was mounted.
     aborted: AtomicBool,
-    /// The kernel writes copies of pages back, and drops the pages without waiting for that.
+    /// The kernel writes back copies of pages, and can drop the originals before that completes.
     writes_copies: AtomicBool,
     intake: Intake,
-    /// Some program has asked for a lock by fcntl(2), which ends when its process closes the file.
-    /// Before that the kernel need not tell of readers that close theirs.
+    /// A program has requested an fcntl(2) lock, which any close by its process releases. Until
+    /// then, closing a read-only descriptor needs no FLUSH.
     has_locked: AtomicBool,
     /// Present if reads update access times.
     relatime: Option<Relatime>,
     superblock: Superblock,
 }
 
-/// Whether an answer got there.
+/// The outcome of writing a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Delivery {
-    /// The kernel has it.
+    /// The kernel has received it.
     Done,
-    /// The connection has ended, or the request was answered before. A lookup that was counted, and
-    /// a file that was opened, aren't known to the kernel.
+    /// The connection has ended, or the request already had a reply. The kernel does not know of
+    /// the lookup count or open handle in this one.
     Gone,
 }
 
 impl Device {
     pub(super) fn write(&self, parts: &[IoSlice<'_>]) -> rustix::io::Result<()> {
-        // The kernel takes a message as a whole or not at all.
+        // The kernel accepts a message whole or not at all.
         writev(&self.fd, parts).map(|_| ())
     }
 
     fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, Form>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.in_flight)
     }
 
     fn write_answer(&self, unique: u64, error: i32, body: &[IoSlice<'_>]) -> Delivery {
@@ -105,19 +105,19 @@ impl Device {
     }
 }
 
-/// Answers requests, from any thread.
+/// A handle for replying to requests from any thread.
 #[derive(Debug, Clone)]
 pub struct Replies(pub(super) Arc<Device>);
 
 impl Replies {
-    /// Answers with how the operation ended, and what it left in the memory it was lent. The kernel
-    /// goes by attributes for as [short](BRIEF) as can be said.
+    /// Replies with an operation's result and the contents of its buffer. Attributes get the
+    /// [shortest TTL](BRIEF).
     pub fn reply(&self, id: RequestId, result: Result<Reply, OpError>, lent: &[u8]) -> Delivery {
         self.reply_for(id, result, lent, &Valid { attributes: BRIEF, ..Valid::default() })
     }
 
-    /// The same, and the kernel may go by the answer for some time. Of a name that isn't there, it
-    /// may if it has asked for that name only.
+    /// Like [`reply`](Self::reply), with explicit TTLs. `NotFound` with an entry TTL becomes a
+    /// negative entry, which is valid only as the reply to a LOOKUP.
     pub fn reply_for(
         &self,
         id: RequestId,
@@ -125,12 +125,12 @@ impl Replies {
         lent: &[u8],
         valid: &Valid,
     ) -> Delivery {
-        let Some(form) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
+        let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
         let mut body = Vec::new();
         match result {
             Err(OpError::NotFound) if !valid.names.is_zero() => encode::nothing(valid, &mut body),
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
-            Ok(reply) => encode::encode(&reply, form, lent, valid, &mut body),
+            Ok(reply) => encode::encode(&reply, format, lent, valid, &mut body),
         }
         self.0.write_answer(id.0, 0, &[IoSlice::new(&body)])
     }
@@ -147,15 +147,15 @@ impl Replies {
         self.0.caches_mutable_files
     }
 
-    /// Says, before its answer, what the file that a request opens does with pages. Else it
-    /// [drops](Caching::Drops) them.
+    /// Sets the page cache use of the file that a request opens. Call it before the reply. The
+    /// default [drops](Caching::Drops) cached pages.
     pub fn open_with(&self, id: RequestId, with: Caching) {
         if let Some(Form::File { caching, .. }) = self.0.in_flight().get_mut(&id.0) {
             *caching = with;
         }
     }
 
-    /// Whether it reads or opens with O_DIRECT.
+    /// Whether the request is a read or open with O_DIRECT.
     #[must_use]
     pub fn is_direct(&self, id: RequestId) -> bool {
         matches!(
@@ -164,64 +164,63 @@ impl Replies {
         )
     }
 
-    /// Whether it is an ioctl, whose answer has no attributes.
+    /// Whether the request is an ioctl, whose reply has no attributes.
     #[must_use]
     pub fn is_ioctl(&self, id: RequestId) -> bool {
         matches!(self.0.in_flight().get(&id.0), Some(Form::Ioctl(_)))
     }
 
-    /// Answers a read with the data: fewer bytes than were asked for mean the end of the file.
+    /// Replies to a read. Fewer bytes than requested mean EOF.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
         if self.0.in_flight().remove(&id.0).is_none() {
             return Delivery::Gone;
         }
-        // The answer to an asynchronous read locks the pages that it has filled, which may be
-        // waiting to be written here.
+        // The reply to an asynchronous read locks the destination pages, which may be waiting for
+        // write-back to this mount.
         self.0.intake.lay_down();
         self.0.write_answer(id.0, 0, data)
     }
 
-    /// Has another thread read the requests that come, if this one does, and another can. Says
-    /// whether it may wait for a device then.
+    /// Hands the reader token to another thread, if the calling thread is a reader and another is
+    /// available. Returns whether the caller may now block on the device.
     #[must_use]
     pub fn step_aside(&self) -> bool {
         self.0.intake.step_aside(&self.0.fd)
     }
 
-    /// Whether pages that were dropped may still be on their way here, to be written.
+    /// Whether write-backs can still arrive for pages that the kernel has already dropped.
     #[must_use]
     pub fn writes_copies(&self) -> bool {
         self.0.writes_copies.load(Ordering::Relaxed)
     }
 
-    /// Waits until the file system has what the kernel has asked so far. Not for threads that read
-    /// requests.
+    /// Waits until the file system has received all requests that the kernel has queued so far.
+    /// Must not be called on a reader thread.
     pub fn catch_up(&self) {
         self.0.intake.catch_up(&self.0.fd);
     }
 
-    /// How many requests are not answered yet.
+    /// The number of requests without a reply.
     #[must_use]
     pub fn count_in_flight(&self) -> usize {
         self.0.in_flight().len()
     }
 }
 
-/// A mounted file system. Dropping it ends it, whoever still uses it.
+/// A mounted file system. Dropping it aborts the connection and unmounts, even if it is in use.
 #[derive(Debug)]
 pub struct Mount {
     pub(super) device: Arc<Device>,
     point: MountPoint,
-    /// The kernel lets programs map files of it shared.
+    /// The kernel allows shared mappings of its files.
     maps_shared: bool,
-    /// Locks of files are asked of it.
+    /// The kernel forwards file lock requests.
     has_locks: bool,
     readers: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Mount {
-    /// Mounts at an existing directory. `filesystem` makes the file system, given the way to
-    /// answer.
+    /// Mounts at an existing directory. `filesystem` builds the file system from its reply handle.
     pub fn new<F: Filesystem>(
         at: &Path,
         options: &Options,
@@ -256,7 +255,7 @@ impl Mount {
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
         if reads_pages {
-            // Without, it is only slower.
+            // A failure only makes reads slower.
             let _ = mount.point.read_ahead(BUFFER_BYTES);
         }
         mount.maps_shared = agreed & init::DIRECT_IO_ALLOW_MMAP != 0;
@@ -285,36 +284,37 @@ impl Mount {
     }
 
     fn readers(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.readers)
     }
 
-    /// Whether programs can map its files shared, as some databases must. Linux 6.6 and later let
-    /// them; before, mmap(2) fails with ENODEV.
+    /// Whether shared mappings work, which some databases need. Before Linux 6.6, mmap(2) fails
+    /// with ENODEV.
     #[must_use]
     pub fn maps_shared(&self) -> bool {
         self.maps_shared
     }
 
-    /// Whether the connection was ended while something was mounted. Then the kernel still goes by
-    /// what it was told, for as long as that holds.
+    /// Whether the connection was aborted while the file system was mounted. The kernel then keeps
+    /// using its caches until their TTLs expire.
     #[must_use]
     pub fn was_aborted(&self) -> bool {
         self.device.aborted.load(Ordering::Relaxed)
     }
 
-    /// Whether locks of files by flock(2) and fcntl(2) are asked of it, and not the kernel's own.
+    /// Whether flock(2) and fcntl(2) locks reach this mount instead of being local to the kernel.
     #[must_use]
     pub fn has_locks(&self) -> bool {
         self.has_locks
     }
 
-    /// For who is to [wind it up](super::Spare::wind_up).
+    /// Identifies the connection to a process that may have to [shut it
+    /// down](super::Spare::wind_up).
     #[must_use]
     pub fn connection(&self) -> Connection {
         Connection { fd: self.device.fd.as_raw_fd(), number: self.point.number() }
     }
 
-    /// A way to answer requests.
+    /// A handle for replying to requests.
     #[must_use]
     pub fn replies(&self) -> Replies {
         Replies(Arc::clone(&self.device))
@@ -332,8 +332,9 @@ impl Mount {
         self.point.fallback_reason()
     }
 
-    /// Whether sync(2) and syncfs(2) reach this mount. No INIT flag says so, and distributions
-    /// backport features, so this makes the kernel sync the mount once and looks for the request.
+    /// Whether sync(2) and syncfs(2) reach this mount. No INIT flag indicates that, and
+    /// distributions backport features, so this makes the kernel sync the mount once and checks for
+    /// the request.
     #[must_use]
     pub fn receives_syncfs(&self) -> bool {
         let superblock = &self.device.superblock;
@@ -368,12 +369,12 @@ impl Mount {
         if self.is_destroyed() { Ok(()) } else { self.device.superblock.own_call(call) }
     }
 
-    /// Waits until the kernel has ended the connection: nobody uses the mount any more, or it was
-    /// aborted. All that was looked up or open is forgotten.
+    /// Waits until the kernel has ended the connection, after the last use of the mount or an
+    /// abort. All lookup counts and open handles are then void.
     pub fn wait(&self) {
         let readers = std::mem::take(&mut *self.readers());
         for reader in readers {
-            // A reader that panicked has been reported by the panic itself.
+            // The panic hook has already reported a reader's panic.
             let _ = reader.join();
         }
     }
@@ -383,7 +384,7 @@ impl Drop for Mount {
     fn drop(&mut self) {
         let aborted = self.abort();
         let detached = self.detach();
-        // Without either, the readers end when somebody else unmounts: not to be waited for here.
+        // If either failed, the readers exit only when another process unmounts.
         if aborted.is_ok() && detached.is_ok() {
             self.wait();
         }

@@ -1,10 +1,8 @@
-//! From a reply to the bytes of an answer.
+//! Encoding of the core's replies as FUSE messages.
 //!
 //! # Invariants
 //!
-//! * What the kernel may go by is said by [`Valid`].
-//!
-//! What this module deliberately doesn't know: which request is answered.
+//! * Every TTL in a message comes from its [`Valid`].
 
 use super::chattr;
 use super::decode::{Caching, Form};
@@ -19,30 +17,30 @@ use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::item::{FileKind, NAME_BYTES_MAX, Time};
 use zerocopy::IntoBytes;
 
-/// What programs are told to read and write files in, as many do. Each transfer goes to the device,
-/// so small ones take almost as long.
+/// `st_blksize` of regular files, which many programs use as their I/O size. Each transfer goes to
+/// the device, so a small one takes almost as long.
 const FILE_IO_BYTES: u32 = 128 << 10;
 
-/// Appends the answer's body. `lent` is what the operation left in the memory it was lent.
-pub(super) fn encode(reply: &Reply, form: Form, lent: &[u8], valid: &Valid, body: &mut Vec<u8>) {
+/// Appends the reply body. `lent` is the contents of the operation's buffer.
+pub(super) fn encode(reply: &Reply, format: Form, lent: &[u8], valid: &Valid, body: &mut Vec<u8>) {
     match reply {
         Reply::Empty => {}
         Reply::Entry(attr) => body.extend(entry(attr, valid).as_bytes()),
-        Reply::Attr(attr) if form == Form::Birth => body.extend(statx(attr, valid).as_bytes()),
+        Reply::Attr(attr) if format == Form::Birth => body.extend(statx(attr, valid).as_bytes()),
         Reply::Attr(attr) => {
-            if let Form::Ioctl(asked) = form {
-                return chattr::encode(attr.protection, asked, body);
+            if let Form::Ioctl(getter) = format {
+                return chattr::encode(attr.protection, getter, body);
             }
             let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
             let out = GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr) };
             body.extend(out.as_bytes());
         }
-        Reply::Opened(handle) => body.extend(opened(*handle, form).as_bytes()),
+        Reply::Opened(handle) => body.extend(opened(*handle, format).as_bytes()),
         Reply::Created(attr, handle) => {
             body.extend(entry(attr, valid).as_bytes());
-            body.extend(opened(*handle, form).as_bytes());
+            body.extend(opened(*handle, format).as_bytes());
         }
-        Reply::Bytes => match form {
+        Reply::Bytes => match format {
             Form::Entries => {
                 EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
             }
@@ -84,7 +82,7 @@ fn attributes(attr: &Attr) -> AttrOut {
     }
 }
 
-/// The basic attributes of statx(2), and when the file was made.
+/// `STATX_BASIC_STATS | STATX_BTIME`.
 const STATX_MASK: u32 = 0x7ff | 0x800;
 
 fn statx(attr: &Attr, valid: &Valid) -> StatxOut {
@@ -105,7 +103,7 @@ fn statx(attr: &Attr, valid: &Valid) -> StatxOut {
         btime: time(&attr.crtime),
         ctime: time(&attr.ctime),
         mtime: time(&attr.mtime),
-        // As the kernel packs both into 32 bits.
+        // The kernel's 32-bit encoding of a device number.
         rdev_major: rdev >> 8 & 0xfff,
         rdev_minor: rdev & 0xff | rdev >> 12 & 0xfff00,
         ..StatxAttr::default()
@@ -113,7 +111,7 @@ fn statx(attr: &Attr, valid: &Valid) -> StatxOut {
     StatxOut { attr_valid, attr_valid_nsec, attr, ..StatxOut::default() }
 }
 
-/// How long the kernel may go by attributes, in seconds and nanoseconds.
+/// The attribute TTL, in seconds and nanoseconds.
 fn attr_valid(attr: &Attr, valid: &Valid) -> (u64, u32) {
     let valid = valid.of(attr);
     (valid.as_secs(), valid.subsec_nanos())
@@ -132,23 +130,23 @@ fn entry(attr: &Attr, valid: &Valid) -> EntryOut {
     }
 }
 
-/// Appends that a name doesn't exist.
+/// Appends a negative entry.
 pub(super) fn nothing(valid: &Valid, body: &mut Vec<u8>) {
     let (entry_valid, entry_valid_nsec) = (valid.names.as_secs(), valid.names.subsec_nanos());
     body.extend(EntryOut { entry_valid, entry_valid_nsec, ..EntryOut::default() }.as_bytes());
 }
 
-fn opened(handle: Handle, form: Form) -> OpenOut {
-    let open_flags = match form {
+fn opened(handle: Handle, format: Form) -> OpenOut {
+    let open_flags = match format {
         Form::File { writes, caching, .. } => {
-            // The mount puts writes of one file in order itself.
+            // The mount orders the writes to a file itself.
             let direct = wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES;
             let pages = match caching {
                 Caching::Drops => direct,
                 Caching::Keeps => direct | wire::FOPEN_KEEP_CACHE,
                 Caching::Reads => wire::FOPEN_KEEP_CACHE,
             };
-            // Whoever has written nothing has no error of a write to be told.
+            // A read-only descriptor has no write error to report on close.
             pages | if writes { 0 } else { wire::FOPEN_NOFLUSH }
         }
         Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => 0,

@@ -2,11 +2,11 @@
 //!
 //! # Invariants
 //!
-//! * No mount that works is ever unmounted but our own: it is known by the number of its device,
-//!   because another may lie at, or over, the same path.
+//! * The only live mount that is ever unmounted is our own. It is identified by its device number,
+//!   because another can be mounted at or over the same path.
 //!
-//! A mount whose process died (also by SIGKILL) answers ENOTCONN to everything; `umount -l`, or
-//! `fusermount3 -u -z` for a user, takes it away, and so does [`clear_away`].
+//! After its process has died (even by SIGKILL), a mount fails every call with ENOTCONN.
+//! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`clear_away`] remove it.
 
 use super::Caching;
 use crate::sys::mountinfo::mounts;
@@ -41,24 +41,24 @@ pub enum Fuseblk {
     Required,
 }
 
-/// How a file system is mounted.
+/// Options for the kernel's side of a mount.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// What stands in the first column of the table of mounts.
+    /// The first column of the mount table.
     pub source: String,
-    /// Nothing can be changed through it.
+    /// The mount is read-only.
     pub read_only: bool,
-    /// Users other than the one who mounts get in, with the permissions they have. Off is for
-    /// experiments: the mount of a disk is for everybody.
+    /// Other users may access the mount, subject to file permissions. Turn it off only for
+    /// experiments.
     pub allow_other: bool,
     /// Device files cannot be opened. Always set for an unprivileged user's mount.
     pub nodev: bool,
-    /// Set-user-ID has no effect. Off when root mounts, as with other disk file systems: whoever
-    /// can write the shared device is trusted anyway. A user's mount always has it.
+    /// Set-user-ID has no effect. Off by default for root, as on other disk file systems: any host
+    /// that can write the shared device is trusted anyway. Always set for an unprivileged mount.
     pub nosuid: bool,
     /// Nothing can be executed.
     pub noexec: bool,
-    /// Reads update access times. Otherwise the mount table says `noatime`.
+    /// Reads update access times. Otherwise the mount table shows `noatime`.
     pub relatime: bool,
     /// Directories are exempt from that.
     pub nodiratime: bool,
@@ -66,13 +66,13 @@ pub struct Options {
     pub fuseblk: Fuseblk,
     /// SELinux options such as `context="..."`, passed to the kernel as they are.
     pub contexts: Vec<String>,
-    /// Locks of files by flock(2) and fcntl(2) are the mount's, and not the kernel's own.
+    /// flock(2) and fcntl(2) locks reach the mount instead of being local to the kernel.
     pub file_locks: bool,
-    /// Files have access control lists, by which the kernel checks who may do what.
+    /// Files have ACLs, which the kernel enforces.
     pub acls: bool,
-    /// It can be mounted again with other owners.
+    /// Id-mapped mounts of it are allowed.
     pub idmap: bool,
-    /// What files do with pages that are open only for reading.
+    /// Page cache use of files that are opened read-only.
     pub caching: Caching,
     /// [`Caching::Reads`] applies also to files that are neither immutable nor opened to be run.
     pub caches_mutable_files: bool,
@@ -100,11 +100,11 @@ impl Default for Options {
     }
 }
 
-/// A mount point of ours.
+/// The mount point of this process's file system.
 #[derive(Debug)]
 pub(super) struct MountPoint {
     path: PathBuf,
-    /// `major:minor` of the device the kernel made for it.
+    /// `major:minor` of the file system.
     device: String,
     by_helper: bool,
     is_fuseblk: bool,
@@ -115,54 +115,54 @@ pub(super) struct MountPoint {
     _pin: Option<NamespacePin>,
 }
 
-/// A way to take a mount away.
+/// The kind of unmount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detach {
-    /// Unless something in it is in use.
+    /// Fails if the mount is in use.
     IfIdle,
-    /// From the tree at once; it lives on for those who use it.
+    /// Removes it from the tree at once. It lives on until its last user is done.
     Lazily,
 }
 
-/// The whole path of a directory that something can be mounted at.
+/// The canonical path of a directory that can be mounted on.
 ///
 /// # Errors
 ///
-/// If there is no directory, or the mount of a process that has died lies over it.
+/// If the path is not a directory, or a dead process's mount covers it.
 pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
     let path = fs::canonicalize(at)?;
-    // What a mount has said just before its process died may still be believed.
+    // The kernel may still have cached attributes from a mount that has just died.
     let found = statx(CWD, &path, AtFlags::STATX_FORCE_SYNC, StatxFlags::TYPE);
     match found {
         Ok(found) if FileType::from_raw_mode(found.stx_mode.into()).is_dir() => Ok(path),
         Ok(_) => Err(io::ErrorKind::NotADirectory.into()),
         Err(Errno::NOTCONN) => {
-            let left = format!(
+            let stale = format!(
                 "a mount whose process has died is still here; `umount -l {}` removes it",
                 path.display()
             );
-            Err(io::Error::new(io::ErrorKind::NotConnected, left))
+            Err(io::Error::new(io::ErrorKind::NotConnected, stale))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Takes away what a mount of this source has left at the path when its process died, so that one
-/// that is started again comes back to the same place. Says whether it has.
+/// Unmounts a dead process's mount of `source` at this path, so that a restarted mount can take its
+/// place. Returns whether it did.
 #[must_use]
 pub fn clear_away(at: &Path, source: &str) -> bool {
     let is_dead = mount_point(at).is_err_and(|error| error.kind() == io::ErrorKind::NotConnected);
-    let left = || {
+    let stale = || {
         let path = fs::canonicalize(at).ok()?;
-        let there = mounts().ok()?.into_iter().rfind(|mount| mount.path == path)?;
+        let topmost = mounts().ok()?.into_iter().rfind(|mount| mount.path == path)?;
         let by_helper = !rustix::process::geteuid().is_root();
-        let is_ours = there.is_outrider() && there.source == Path::new(source);
-        is_ours.then(|| MountPoint::new(path, there.device, by_helper))
+        let is_ours = topmost.is_outrider() && topmost.source == Path::new(source);
+        is_ours.then(|| MountPoint::new(path, topmost.device, by_helper))
     };
-    is_dead && left().is_some_and(|point| point.detach(Detach::Lazily).is_ok())
+    is_dead && stale().is_some_and(|point| point.detach(Detach::Lazily).is_ok())
 }
 
-/// Mounts at an existing directory, and gives the connection to the kernel.
+/// Mounts at an existing directory. Returns the connection and the mount point.
 pub(super) fn attach(at: &Path, options: &Options) -> io::Result<(OwnedFd, MountPoint)> {
     let path = mount_point(at)?;
     let (block, fallback_reason) = match options.fuseblk {
@@ -188,8 +188,8 @@ pub(super) fn attach(at: &Path, options: &Options) -> io::Result<(OwnedFd, Mount
             attached => (attached?, None, false),
         },
     };
-    // It is there: nobody else can have mounted over it before the first request is answered,
-    // because the path can't be walked until then.
+    // The topmost mount is ours: the path cannot be walked, and so cannot be mounted over, until
+    // the first request has been answered.
     let number = device_at(&path)?.ok_or(Errno::NOENT)?;
     let point = MountPoint::new(path, number, by_helper);
     let (abort, is_fuseblk) = (open_abort_file(point.number()), pin.is_some());
@@ -235,8 +235,8 @@ fn mount_flags(options: &Options) -> MountFlags {
     flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect()
 }
 
-/// Users mount through the set-user-ID program of the package fuse3, which hands the connection
-/// back through a socket: here its standard input.
+/// Mounts without privileges through fuse3's set-user-ID helper. It returns the connection over a
+/// socket, which here is its standard input.
 fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
     let (ours, theirs) = UnixStream::pair()?;
     let source = options.source.replace('\\', r"\\").replace(',', r"\,");
@@ -263,8 +263,8 @@ fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
     match received? {
         Some(device) => Ok(device),
         None => {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(io::Error::new(io::ErrorKind::PermissionDenied, said))
+            let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
         }
     }
 }
@@ -303,12 +303,12 @@ impl MountPoint {
         without_descriptors(|| fsconfig_reconfigure(fspick(CWD, &self.path, flags)?))
     }
 
-    /// Whether our mount is what is found at the path.
+    /// Whether our mount is the topmost at the path.
     fn is_there(&self) -> io::Result<bool> {
         Ok(device_at(&self.path)?.as_ref() == Some(&self.device))
     }
 
-    /// Takes the mount from the tree. Nothing happens if it isn't there any more.
+    /// Unmounts. Does nothing if our mount is no longer at the path.
     pub(super) fn detach(&self, how: Detach) -> io::Result<()> {
         if !self.is_there()? {
             return Ok(());
@@ -350,8 +350,8 @@ impl MountPoint {
         )
     }
 
-    /// Ends the connection: everything under way, and everything that comes later, fails. Doesn't
-    /// touch the tree of the mount, so it works whatever hangs in there.
+    /// Aborts the connection: all requests in flight, and all later ones, fail. Accesses no file of
+    /// the mount, so it works even if the mount hangs.
     pub(super) fn abort(&self) -> io::Result<()> {
         if let Some(abort) = &self.abort {
             return Ok(rustix::io::write(abort, b"1").map(drop)?);
@@ -360,7 +360,7 @@ impl MountPoint {
             return Ok(());
         }
         match unmount(&self.path, UnmountFlags::NOFOLLOW | UnmountFlags::FORCE) {
-            // Whoever uses it keeps it in the tree; the connection has ended all the same.
+            // The mount is in use and stays in the tree, but the connection is aborted.
             Err(Errno::BUSY) => Ok(()),
             result => Ok(result?),
         }
@@ -378,11 +378,11 @@ pub(super) fn open_abort_file(number: u32) -> Option<File> {
     rustix::fs::openat(directory.ok()?, path, flags, Mode::empty()).ok().map(File::from)
 }
 
-/// `major:minor` of what is mounted on top at the path, if anything is, from the table of mounts:
-/// asking the path itself could wait for the mount.
+/// `major:minor` of the topmost mount at the path, if any. Uses the mount table, because a stat of
+/// the path could block on the mount.
 fn device_at(path: &Path) -> io::Result<Option<String>> {
-    let there = mounts()?.into_iter().rfind(|mount| mount.path == path);
-    Ok(there.map(|mount| mount.device))
+    let topmost = mounts()?.into_iter().rfind(|mount| mount.path == path);
+    Ok(topmost.map(|mount| mount.device))
 }
 
 #[cfg(test)]
@@ -391,7 +391,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn the_table_of_mounts_is_read() {
+    fn device_is_found_only_at_mount_points() {
         assert!(device_at(Path::new("/proc")).unwrap().is_some());
         assert_eq!(device_at(Path::new("/proc/self")).unwrap(), None);
     }

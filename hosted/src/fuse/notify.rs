@@ -1,5 +1,5 @@
-//! What the kernel is told to forget. Each call may wait inside the kernel for requests under way;
-//! `docs/internals/fuse.md` says for which.
+//! Invalidation of the kernel's caches. A call can block in the kernel on requests in flight;
+//! `docs/internals/fuse.md` lists which.
 
 use super::device::{Device, Mount, Replies};
 use super::wire::{self, OutHeader, notify};
@@ -12,22 +12,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use zerocopy::IntoBytes;
 
-/// Sends notifications. Not for threads that read requests.
+/// A handle for sending notifications. Must not be used on a reader thread.
 #[derive(Debug, Clone)]
 pub struct Notifier(Arc<Device>);
 
-/// What a notification found.
+/// The outcome of a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notified {
-    /// The kernel has forgotten it.
+    /// The kernel has invalidated the target.
     Forgotten,
-    /// The kernel didn't know the inode or the name. Its first answer may still be on the way to
-    /// it.
+    /// The kernel has not cached the inode or name. A reply that creates it may still be unapplied.
     Unknown,
 }
 
 impl Mount {
-    /// A way to make the kernel forget things.
+    /// A handle for invalidating the kernel's caches.
     #[must_use]
     pub fn notifier(&self) -> Notifier {
         Notifier(Arc::clone(&self.device))
@@ -35,7 +34,7 @@ impl Mount {
 }
 
 impl Replies {
-    /// The same.
+    /// A handle for invalidating the kernel's caches.
     #[must_use]
     pub fn notifier(&self) -> Notifier {
         Notifier(Arc::clone(&self.0))
@@ -43,14 +42,14 @@ impl Replies {
 }
 
 impl Notifier {
-    /// Whether the kernel can be told that a name has expired: Linux 6.2 and later. Before, what is
-    /// mounted on it would be unmounted.
+    /// Whether the kernel supports expire-only invalidation (Linux 6.2). Older kernels would
+    /// unmount what is mounted on the name.
     #[must_use]
     pub fn can_expire(&self) -> bool {
         self.0.expires.load(Ordering::Relaxed)
     }
 
-    /// Attributes of an inode.
+    /// Invalidates an inode's attributes.
     pub fn drop_attributes(&self, ino: Ino) -> io::Result<Notified> {
         let args = wire::InvalInodeOut { ino: ino.0, off: -1, len: 0 };
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
@@ -61,10 +60,11 @@ impl Notifier {
         self.drop_range(ino, 0..u64::MAX)
     }
 
-    /// The same, of the pages that hold some bytes.
+    /// Invalidates an inode's attributes, and the pages of a byte range. Dirty pages are written
+    /// back first.
     pub fn drop_range(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
         let Ok(off) = i64::try_from(bytes.start) else { return self.drop_attributes(ino) };
-        // No length means up to the end.
+        // Length 0 means up to EOF.
         let len = i64::try_from(bytes.end).map_or(0, |end| end - off);
         let args = wire::InvalInodeOut { ino: ino.0, off, len };
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
@@ -75,7 +75,7 @@ impl Notifier {
         self.send_entry(dir, name.bytes(), 0)
     }
 
-    /// That a name is still valid: it is looked up before its next use.
+    /// Expires a directory entry, so that it is looked up before its next use.
     pub fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
         self.send_entry(dir, name, notify::EXPIRE_ONLY)
     }

@@ -1,22 +1,20 @@
-//! Which of the readers has the turn to take requests from the kernel, and how far it is.
+//! The reader token (leader/followers): which thread reads `/dev/fuse`.
 //!
 //! ```text
-//!   spare -- a request comes, and nobody has the turn --> has the turn: reads, hands over, ...
-//!     ^                                                      | steps aside        ^
-//!     +-------- another has it --------- waits for a device <+--- nobody has it --+
+//!   follower -- a request arrives, token is free --> holder: reads, dispatches, ...
+//!      ^                                               | hands off           ^
+//!      +---- token is taken ---- blocks on the disk <--+---- token is free --+
 //! ```
 //!
-//! The core does one thing at a time, so a second thread that reads would only have to be woken.
+//! The core handles one request at a time, so a second reading thread would only add wake-ups.
 //!
 //! # Invariants
 //!
-//! * One thread has the turn from before it reads a request until the file system has that. So the
-//!   file system gets requests in the kernel's order: the end of a file before the lock that is
-//!   asked for next, the parts of an append one after the other.
-//! * Nobody waits with the turn but for a request. One who steps aside leaves a spare, which the
-//!   next request wakes; a turn that was only laid down is taken up within [`LOOK`].
-//!
-//! What this module deliberately doesn't know: what was asked.
+//! * One thread holds the token from before it reads a request until the file system has received
+//!   it. So requests arrive in the kernel's order: a close before the next lock request, and the
+//!   parts of an append in sequence.
+//! * The holder blocks only for the next request. A hand-off leaves a follower, which the next
+//!   request wakes. After a release without a wake-up, the token is taken within [`POLL_INTERVAL`].
 
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -29,102 +27,106 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::thread::sleep;
 use std::time::Duration;
 
-/// How often a spare looks whether the turn lies about.
-const LOOK: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
-/// How often, and for how long each time, a queue that is never empty is waited for, or a reader.
-const LOOKS: u32 = 10_000;
-const PAUSE: Duration = Duration::from_micros(100);
+/// How often a follower checks whether the token is free.
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
+/// Number and interval of polls while waiting for the kernel's queue to empty, or for the holder.
+const DRAIN_POLLS_MAX: u32 = 10_000;
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// It is no reader, or a spare.
+    /// A follower, or not a reader thread.
     None,
-    HasTurn,
-    LaidDown,
-    Aside,
+    Holder,
+    Released,
+    HandedOff,
 }
 
 std::thread_local! {
     static ROLE: Cell<Role> = const { Cell::new(Role::None) };
 }
 
-/// The readers of one device.
+/// The token shared by the readers of one connection.
 #[derive(Debug)]
 pub(super) struct Intake {
     is_taken: AtomicBool,
-    /// Where spares sleep. It tells one of them of a request, once after each passing of the turn.
-    alarm: OwnedFd,
-    /// How many more may step aside. Two never do: one reads, and one takes up what that lays down.
-    places_aside: AtomicUsize,
-    /// Odd while a request is read and handed over.
-    steps: AtomicU64,
+    /// The epoll instance on which followers sleep. After each hand-off, the next request wakes
+    /// one.
+    epoll: OwnedFd,
+    /// How many more readers may hand off and block. Two never do: one reads, and one takes the
+    /// token if the first releases it.
+    hand_offs_left: AtomicUsize,
+    /// Odd while a request is being read and dispatched.
+    sequence: AtomicU64,
 }
 
 impl Intake {
-    /// For so many readers.
+    /// A token for this many readers.
     pub(super) fn new(readers: usize) -> io::Result<Intake> {
-        let alarm = epoll::create(CreateFlags::CLOEXEC)?;
-        let places_aside = readers.saturating_sub(2).into();
-        Ok(Intake { is_taken: false.into(), alarm, places_aside, steps: 0.into() })
+        let epoll = epoll::create(CreateFlags::CLOEXEC)?;
+        let hand_offs_left = readers.saturating_sub(2).into();
+        Ok(Intake { is_taken: false.into(), epoll, hand_offs_left, sequence: 0.into() })
     }
 
-    /// Returns when this thread has the turn.
+    /// Blocks until the calling thread holds the token.
     pub(super) fn await_turn(&self, device: &OwnedFd) {
-        let before = ROLE.replace(Role::HasTurn);
-        if before == Role::HasTurn {
+        let before = ROLE.replace(Role::Holder);
+        if before == Role::Holder {
             return;
         }
-        self.places_aside.fetch_add(usize::from(before == Role::Aside), SeqCst);
-        let mut is_armed = before == Role::Aside;
+        self.hand_offs_left.fetch_add(usize::from(before == Role::HandedOff), SeqCst);
+        let mut is_armed = before == Role::HandedOff;
         while self.is_taken.swap(true, SeqCst) {
-            // Whatever has ended the sleep, it looks.
-            let _ = epoll::wait(&self.alarm, &mut [MaybeUninit::uninit()], Some(&LOOK));
+            // Check the token again, whatever ended the wait.
+            let _ = epoll::wait(&self.epoll, &mut [MaybeUninit::uninit()], Some(&POLL_INTERVAL));
             is_armed = false;
         }
         if is_armed {
-            // The device wakes even who waits for none of its events.
-            let _ = epoll::delete(&self.alarm, device);
+            // A registered device causes wake-ups even while its events are disabled.
+            let _ = epoll::delete(&self.epoll, device);
         }
     }
 
-    /// It begins to read.
+    /// Marks the start of a read.
     pub(super) fn begin(&self) {
-        self.steps.fetch_add(1, SeqCst);
+        self.sequence.fetch_add(1, SeqCst);
     }
 
-    /// It has handed over what it has read.
+    /// Marks that the request has been dispatched.
     pub(super) fn end(&self) {
-        if ROLE.get() == Role::HasTurn {
-            self.steps.fetch_add(1, SeqCst);
+        if ROLE.get() == Role::Holder {
+            self.sequence.fetch_add(1, SeqCst);
         }
     }
 
-    /// The same, and it does something that hardly ever waits. Nobody is woken for that.
+    /// Like [`end`](Self::end), and releases the token before a call that rarely blocks. Wakes no
+    /// follower.
     pub(super) fn lay_down(&self) {
-        if ROLE.get() == Role::HasTurn {
+        if ROLE.get() == Role::Holder {
             self.end();
-            ROLE.set(Role::LaidDown);
+            ROLE.set(Role::Released);
             self.is_taken.store(false, SeqCst);
         }
     }
 
-    /// The same, and it wants to wait. Says whether it may: it is a reader, and another reads on.
+    /// Releases the token before a blocking call, and has the next request wake a follower. Returns
+    /// whether the caller may block: it is a reader, and another can take over.
     pub(super) fn step_aside(&self, device: &OwnedFd) -> bool {
         let take = |places: usize| places.checked_sub(1);
-        if matches!(ROLE.get(), Role::HasTurn | Role::LaidDown)
-            && self.places_aside.fetch_update(SeqCst, SeqCst, take).is_ok()
+        if matches!(ROLE.get(), Role::Holder | Role::Released)
+            && self.hand_offs_left.fetch_update(SeqCst, SeqCst, take).is_ok()
         {
             self.lay_down();
-            ROLE.set(Role::Aside);
+            ROLE.set(Role::HandedOff);
             self.arm(device);
         }
-        ROLE.get() == Role::Aside
+        ROLE.get() == Role::HandedOff
     }
 
-    /// The calling reader exits: releases the token if it holds it, and wakes a spare.
+    /// The calling reader exits: releases the token if it holds it, and wakes a follower.
     pub(super) fn pass_turn(&self, device: &OwnedFd) {
-        if ROLE.replace(Role::None) == Role::HasTurn {
-            self.steps.fetch_add(self.steps.load(SeqCst) % 2, SeqCst);
+        if ROLE.replace(Role::None) == Role::Holder {
+            self.sequence.fetch_add(self.sequence.load(SeqCst) % 2, SeqCst);
             self.is_taken.store(false, SeqCst);
         }
         self.arm(device);
@@ -132,23 +134,23 @@ impl Intake {
 
     fn arm(&self, device: &OwnedFd) {
         let (data, once) = (EventData::new_u64(0), EventFlags::IN | EventFlags::ONESHOT);
-        // If neither works, a spare looks by itself.
-        let _ = epoll::modify(&self.alarm, device, data, once)
-            .or_else(|_| epoll::add(&self.alarm, device, data, once));
+        // If both fail, a follower finds the token at its next poll.
+        let _ = epoll::modify(&self.epoll, device, data, once)
+            .or_else(|_| epoll::add(&self.epoll, device, data, once));
     }
 
-    /// Waits until what the device has now was handed over.
+    /// Waits until the requests that are queued now have been dispatched.
     pub(super) fn catch_up(&self, device: &OwnedFd) {
-        let mut asked = [PollFd::new(device, PollFlags::IN)];
+        let mut fds = [PollFd::new(device, PollFlags::IN)];
         let at_once = Some(&Timespec { tv_sec: 0, tv_nsec: 0 });
-        wait_until(|| poll(&mut asked, at_once).is_ok() && asked[0].revents() != PollFlags::IN);
-        let handed_over = self.steps.load(SeqCst).next_multiple_of(2);
-        wait_until(|| self.steps.load(SeqCst) >= handed_over);
+        wait_until(|| poll(&mut fds, at_once).is_ok() && fds[0].revents() != PollFlags::IN);
+        let dispatched = self.sequence.load(SeqCst).next_multiple_of(2);
+        wait_until(|| self.sequence.load(SeqCst) >= dispatched);
     }
 }
 
-fn wait_until(mut is_so: impl FnMut() -> bool) {
-    (0..LOOKS).take_while(|_| !is_so()).for_each(|_| sleep(PAUSE));
+fn wait_until(mut is_done: impl FnMut() -> bool) {
+    (0..DRAIN_POLLS_MAX).take_while(|_| !is_done()).for_each(|_| sleep(DRAIN_POLL_INTERVAL));
 }
 
 #[cfg(test)]
@@ -160,24 +162,24 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn one_reads_at_a_time_and_one_always_does() {
-        // It can always be read.
+    fn token_is_exclusive_and_last_readers_cannot_hand_off() {
+        // Always readable.
         let device = eventfd(1, EventfdFlags::empty()).unwrap();
-        let intake = Intake::new(3).unwrap();
-        assert!(!intake.step_aside(&device), "it is no reader yet");
-        intake.await_turn(&device);
-        let (say, hear) = channel();
+        let token = Intake::new(3).unwrap();
+        assert!(!token.step_aside(&device), "the thread is not a reader yet");
+        token.await_turn(&device);
+        let (sender, receiver) = channel();
         thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {
-                    intake.await_turn(&device);
-                    say.send(intake.step_aside(&device)).unwrap();
-                    intake.lay_down();
+                    token.await_turn(&device);
+                    sender.send(token.step_aside(&device)).unwrap();
+                    token.lay_down();
                 });
             }
-            assert!(hear.recv_timeout(Duration::from_millis(50)).is_err());
-            assert!(intake.step_aside(&device));
-            assert_eq!([hear.recv(), hear.recv()], [Ok(false); 2]);
+            assert!(receiver.recv_timeout(Duration::from_millis(50)).is_err());
+            assert!(token.step_aside(&device));
+            assert_eq!([receiver.recv(), receiver.recv()], [Ok(false); 2]);
         });
     }
 }

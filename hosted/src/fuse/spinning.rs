@@ -1,35 +1,33 @@
-//! Whether a reader that finds no request asks again, or sleeps.
+//! Adaptive spinning: whether a reader that finds no request polls again or sleeps.
 //!
-//! A program's next request mostly follows an answer within microseconds, and to wake a processor
-//! takes longer than most requests do.
+//! A program's next request usually follows a reply within microseconds, and waking a CPU takes
+//! longer than most requests.
 //!
 //! # Invariants
 //!
-//! * It spins for at most [`SPIN`] after a request: a mount that nobody uses takes no time.
-//! * The more often that was in vain, the more rarely it is tried: the program may think for long,
-//!   or be waiting for this very processor.
-//!
-//! What this module deliberately doesn't know: the device, the clock.
+//! * A reader spins for at most [`SPIN`] after a request, so an idle mount uses no CPU.
+//! * Failed spins back off exponentially: the program may be computing, or waiting for this CPU.
 
 use std::time::{Duration, Instant};
 
 const SPIN: Duration = Duration::from_micros(50);
-/// To spin in vain costs what so many spared sleeps have gained. Each such doubt halves the tries.
-const IN_VAIN: u32 = 8;
-const DOUBT_MAX: u32 = 8 * IN_VAIN;
+/// A failed spin costs as much as this many successful ones save. Each such penalty halves the rate
+/// of attempts.
+const MISS_PENALTY: u32 = 8;
+const PENALTY_MAX: u32 = 8 * MISS_PENALTY;
 
-/// What one reader has learnt.
+/// The spin state of one reader.
 #[derive(Debug, Default)]
 pub(super) struct Spinning {
-    /// The end of the spinning that is under way.
+    /// The end of the current spin.
     until: Option<Instant>,
-    doubt: u32,
-    /// Waits that are still to be slept through.
+    penalty: u32,
+    /// Waits to sleep through before the next spin.
     sleeps: u32,
 }
 
 impl Spinning {
-    /// There is no request: whether to ask again at once.
+    /// Called when no request is queued. Returns whether to poll again at once.
     pub(super) fn goes_on(&mut self, now: Instant) -> bool {
         if self.sleeps > 0 {
             self.sleeps -= 1;
@@ -38,16 +36,16 @@ impl Spinning {
         if now < *self.until.get_or_insert(now + SPIN) {
             return true;
         }
-        let sleeps = (1 << (self.doubt / IN_VAIN)) - 1;
-        let doubt = DOUBT_MAX.min(self.doubt + IN_VAIN);
-        *self = Spinning { until: None, doubt, sleeps };
+        let sleeps = (1 << (self.penalty / MISS_PENALTY)) - 1;
+        let penalty = PENALTY_MAX.min(self.penalty + MISS_PENALTY);
+        *self = Spinning { until: None, penalty, sleeps };
         false
     }
 
-    /// There is one.
+    /// Records that a request has arrived.
     pub(super) fn note_request(&mut self) {
         if self.until.take().is_some() {
-            self.doubt = self.doubt.saturating_sub(1);
+            self.penalty = self.penalty.saturating_sub(1);
         }
     }
 }
@@ -56,7 +54,7 @@ impl Spinning {
 mod tests {
     use super::{Duration, Instant, Spinning};
 
-    /// Microseconds spun, and sleeps, for 1000 requests that come so many after each answer.
+    /// Microseconds spun and number of sleeps for 1000 requests, each `gap` us after a reply.
     fn wait(spinning: &mut Spinning, gap: u64) -> (u64, u32) {
         let (begun, mut spun, mut sleeps) = (Instant::now(), 0, 0);
         for _ in 0..1000 {
@@ -69,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn it_spins_while_that_spares_sleeps() {
+    fn spins_only_while_spinning_avoids_sleeps() {
         let mut spinning = Spinning::default();
         assert_eq!(wait(&mut spinning, 20), (20_000, 0));
         assert!(matches!(wait(&mut spinning, 500), (..1000, 1000)));

@@ -1,7 +1,5 @@
-//! The structures and numbers of Linux's FUSE protocol that the front-end uses, in the machine's
-//! byte order, as `include/uapi/linux/fuse.h` of the kernel defines them (protocol 7.41).
-//!
-//! What this module deliberately doesn't know: what any of it means to a file system.
+//! The FUSE structures and constants in use, in native byte order, as defined by Linux's
+//! `include/uapi/linux/fuse.h` (protocol 7.41).
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -25,7 +23,7 @@ wire! {
         total_extlen: u16, padding: u16,
     }
     OutHeader [16] { len: u32, error: i32, unique: u64 }
-    /// What every kernel sends. Since protocol 7.36 there is more behind it, first `flags2`.
+    /// The prefix that every kernel sends. From protocol 7.36, `flags2` and more fields follow.
     InitIn [16] { major: u32, minor: u32, max_readahead: u32, flags: u32 }
     InitOut [64] {
         major: u32, minor: u32, max_readahead: u32, flags: u32, max_background: u16,
@@ -202,22 +200,22 @@ pub(super) mod fattr {
     pub(crate) const KILL_SUIDGID: u32 = 1 << 11;
 }
 
-/// Kinds of locks, as fcntl(2) has them.
+/// Lock types, as in fcntl(2).
 pub(super) mod lock {
     pub(crate) const SHARED: u32 = 0;
     pub(crate) const EXCLUSIVE: u32 = 1;
     pub(crate) const NONE: u32 = 2;
-    /// In `lk_flags`: it is one of flock(2).
+    /// In `lk_flags`: the lock is from flock(2).
     pub(crate) const FLOCK: u32 = 1;
-    /// The last byte that a file can have.
+    /// The largest file offset.
     pub(crate) const END: u64 = i64::MAX as u64;
 }
 
 pub(super) const FOPEN_DIRECT_IO: u32 = 1;
 pub(super) const FOPEN_KEEP_CACHE: u32 = 1 << 1;
-/// Closing asks nothing. Linux 5.16 and later know it; others ask.
+/// Closing sends no FLUSH. Kernels before Linux 5.16 ignore this.
 pub(super) const FOPEN_NOFLUSH: u32 = 1 << 5;
-/// Writes within the file don't wait for each other in the kernel. Linux 6.9 and later.
+/// The kernel does not serialize non-extending writes (Linux 6.9).
 pub(super) const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 pub(super) const OPEN_KILL_SUIDGID: u32 = 1;
 pub(super) const READ_LOCKOWNER: u32 = 2;
@@ -225,7 +223,7 @@ pub(super) const WRITE_CACHE: u32 = 1;
 pub(super) const WRITE_KILL_SUIDGID: u32 = 4;
 pub(super) const FSYNC_DATA_ONLY: u32 = 1;
 
-/// Flags of open(2) as they are in requests.
+/// Flags of open(2), as they appear in requests.
 pub(super) mod open {
     pub(crate) const ACCESS: u32 = 3;
     pub(crate) const WRITE_ONLY: u32 = 1;
@@ -236,6 +234,6 @@ pub(super) mod open {
     pub(crate) const DIRECT: u32 = rustix::fs::OFlags::DIRECT.bits();
     /// O_DSYNC, and a part of O_SYNC.
     pub(crate) const DATA_SYNC: u32 = 0o10000;
-    /// The kernel's own: opened by execve(2).
+    /// Kernel-internal: opened by execve(2).
     pub(crate) const EXECUTE: u32 = 0x20;
 }

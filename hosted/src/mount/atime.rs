@@ -5,11 +5,12 @@
 //! * Adding an update never waits. At most [`RUNNING_MAX`] occupy the core's request slots.
 //! * An update's request id is odd. The kernel's are even.
 
+use crate::sync::{locked, unpoisoned};
 use outrider_core::client::op::{Caller, Op, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 
 const RUNNING_MAX: usize = 4;
 /// Further updates are dropped.
@@ -56,8 +57,7 @@ pub(super) struct AtimeQueue {
 
 impl AtimeQueue {
     fn state(&self) -> MutexGuard<'_, State> {
-        // The program aborts on a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Records an access. Returns the update if the caller is to submit it now.
@@ -89,7 +89,7 @@ impl AtimeQueue {
     pub(super) fn next<B>(&self) -> Option<Update<B>> {
         let is_idle = |state: &mut State| !state.is_closed && state.next_queued().is_none();
         let woken = self.changed.wait_while(self.state(), is_idle);
-        let mut state = woken.unwrap_or_else(PoisonError::into_inner);
+        let mut state = unpoisoned(woken);
         let (ino, now) = state.next_queued().filter(|_| !state.is_closed)?;
         Some(state.start(ino, now))
     }

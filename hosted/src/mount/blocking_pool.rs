@@ -5,9 +5,10 @@
 //! * A job waits for a free thread only if the system cannot start another.
 //! * Up to [`IDLE_MAX`] threads stay for later jobs, and there is always one thread.
 
+use crate::sync::{locked, unpoisoned};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 const IDLE_MAX: usize = 6;
 
@@ -19,7 +20,7 @@ pub(super) struct BlockingPool(Arc<Shared>);
 struct Shared {
     name: &'static str,
     jobs: Mutex<Jobs>,
-    news: Condvar,
+    changed: Condvar,
 }
 
 #[derive(Default)]
@@ -31,8 +32,11 @@ struct Jobs {
 
 impl BlockingPool {
     pub(super) fn new(name: &'static str) -> io::Result<BlockingPool> {
-        let pool =
-            BlockingPool(Arc::new(Shared { name, jobs: Mutex::default(), news: Condvar::new() }));
+        let pool = BlockingPool(Arc::new(Shared {
+            name,
+            jobs: Mutex::default(),
+            changed: Condvar::new(),
+        }));
         pool.grow().map(|()| pool)
     }
 
@@ -42,7 +46,7 @@ impl BlockingPool {
         let is_enough = jobs.idle >= jobs.waiting.len();
         drop(jobs);
         if is_enough || self.grow().is_err() {
-            self.0.news.notify_one();
+            self.0.changed.notify_one();
         }
     }
 
@@ -56,21 +60,20 @@ impl BlockingPool {
 impl Drop for BlockingPool {
     fn drop(&mut self) {
         self.0.jobs().closed = true;
-        self.0.news.notify_all();
+        self.0.changed.notify_all();
     }
 }
 
 impl Shared {
     fn jobs(&self) -> MutexGuard<'_, Jobs> {
-        // No job runs under it.
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.jobs)
     }
 
     fn next(&self) -> Option<Job> {
         let mut jobs = self.jobs();
         while jobs.waiting.is_empty() && !jobs.closed && jobs.idle < IDLE_MAX {
             jobs.idle += 1;
-            jobs = self.news.wait(jobs).unwrap_or_else(PoisonError::into_inner);
+            jobs = unpoisoned(self.changed.wait(jobs));
             jobs.idle -= 1;
         }
         jobs.waiting.pop_front()

@@ -1,43 +1,44 @@
-//! Buffers for requests: a pool that is aligned for direct I/O, and the heap beyond it.
+//! Request buffers: a pool that is aligned for direct I/O, with the heap as overflow.
 //!
 //! # Invariants
 //!
 //! * Reads take their buffers from the pool, and wait if it is empty. They hold a buffer only while
 //!   they wait for the device.
-//! * A buffer that is lent to the core may be held for as long as another host keeps a lock. Such
-//!   buffers take at most half of each class, and then come from the heap, so lending never waits
-//!   and never starves reads.
-//! * A piece keeps its length, by which it finds its way back to its class.
+//! * The core may hold a buffer for as long as another host keeps a lock. Such buffers take at most
+//!   half of each size class, and then come from the heap. So allocating one never waits, and never
+//!   starves reads.
+//! * A buffer's length never changes, and identifies its size class when it is freed.
 
 use crate::platform::memory::{HeapBuffers, zeroed};
+use crate::sync::locked;
 use outrider_core::client::op::IO_BYTES_MAX;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// A buffer. Those of the pool start at a page boundary.
 pub type Piece = &'static mut [u8];
 
-/// What direct transfers want.
+/// Alignment for direct I/O.
 const ALIGN: usize = 4096;
 
-/// How long the pieces of a class are, and how many there are.
+/// Buffer size and count of each size class.
 const CLASSES: [(usize, usize); 4] = [
-    // Targets of symlinks, most attributes, small reads and lists.
+    // Symlink targets, most xattrs, small reads and listings.
     (4096, 128),
-    // What getdents(2) of the C library asks for.
+    // The size of the C library's getdents(2) calls.
     (32 << 10, 32),
     // The longest extended attribute, and the longest list of their names.
     (64 << 10, 32),
-    // The largest read, begun in the middle of a block.
+    // The largest read, starting in the middle of a block.
     (IO_BYTES_MAX as usize + ALIGN, 16),
 ];
 
-/// Buys pieces for as long as the process lives: a core keeps what it was lent.
-pub(super) fn pieces(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
+/// Allocates buffers that are never freed, because the core needs `'static` buffers.
+pub(super) fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
     Ok(zeroed(bytes * count)?.chunks_mut(bytes).rev().collect())
 }
 
-/// The pieces that nobody uses.
+/// The free buffers.
 #[derive(Debug)]
 pub(super) struct Memory {
     free: Mutex<[Vec<Piece>; CLASSES.len()]>,
@@ -45,103 +46,101 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// Buys all there will be.
+    /// Allocates the whole pool.
     pub(super) fn new() -> io::Result<Memory> {
         let mut free = CLASSES.map(|_| Vec::new());
         for (class, (bytes, count)) in free.iter_mut().zip(CLASSES) {
-            *class = pieces(bytes, count)?;
+            *class = alloc_static(bytes, count)?;
         }
         Ok(Memory { free: Mutex::new(free), on_heap: Mutex::default() })
     }
 
     fn free(&self) -> MutexGuard<'_, [Vec<Piece>; CLASSES.len()]> {
-        // A thread that panicked here holds no half-made state: each critical section is one push
-        // or pop.
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.free)
     }
 
-    /// The shortest free piece with this many bytes or more.
+    /// The smallest free buffer of at least `bytes`.
     pub(super) fn take(&self, bytes: usize) -> Option<Piece> {
         let mut free = self.free();
         let classes = CLASSES.iter().zip(free.iter_mut());
-        classes.filter(|((len, _), _)| *len >= bytes).find_map(|(_, pieces)| pieces.pop())
+        classes.filter(|((len, _), _)| *len >= bytes).find_map(|(_, bufs)| bufs.pop())
     }
 
     fn on_heap(&self) -> MutexGuard<'_, HeapBuffers> {
-        self.on_heap.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.on_heap)
     }
 
-    /// A piece for the core with this many bytes or more.
+    /// A buffer of at least `bytes` for the core.
     pub(super) fn lend(&self, bytes: usize) -> Piece {
         let class = CLASSES.iter().position(|(len, _)| *len >= bytes);
         let pooled = class.and_then(|class| {
-            let pieces = &mut self.free()[class];
-            if pieces.len() > CLASSES[class].1 / 2 { pieces.pop() } else { None }
+            let bufs = &mut self.free()[class];
+            if bufs.len() > CLASSES[class].1 / 2 { bufs.pop() } else { None }
         });
         let len = class.map_or(bytes, |class| CLASSES[class].0);
         pooled.unwrap_or_else(|| self.on_heap().lend(len))
     }
 
-    /// The longest piece for the core with this many bytes or fewer, but at least the shortest.
+    /// A buffer for the core from the largest class of at most `bytes`, or else the smallest class.
     pub(super) fn lend_within(&self, bytes: usize) -> Piece {
         let lens = CLASSES.iter().map(|(len, _)| *len);
         self.lend(lens.filter(|len| *len <= bytes).max().unwrap_or(PIECE_BYTES_MIN))
     }
 
-    /// Takes a piece back.
-    pub(super) fn give(&self, piece: Piece) {
-        let Some(piece) = self.on_heap().free(piece) else { return };
-        let class = CLASSES.iter().position(|(len, _)| *len == piece.len());
-        let class = class.expect("pieces keep their length");
-        self.free()[class].push(piece);
+    /// Frees a buffer.
+    pub(super) fn give(&self, buf: Piece) {
+        let Some(buf) = self.on_heap().free(buf) else { return };
+        let class = CLASSES.iter().position(|(len, _)| *len == buf.len());
+        let class = class.expect("a buffer's length matches a size class");
+        self.free()[class].push(buf);
     }
 }
 
-/// The shortest piece there is: a list must have room for it.
+/// The size of the smallest buffer. A READDIR request must accept at least this much.
 pub(super) const PIECE_BYTES_MIN: usize = CLASSES[0].0;
-/// The longest.
+/// The size of the largest buffer.
 #[cfg(test)]
-const PIECE_BYTES_MAX: usize = CLASSES[CLASSES.len() - 1].0;
+const BUFFER_BYTES_MAX: usize = CLASSES[CLASSES.len() - 1].0;
 
 #[cfg(test)]
 mod tests {
-    use super::{ALIGN, CLASSES, Memory, PIECE_BYTES_MAX};
+    use super::{ALIGN, BUFFER_BYTES_MAX, CLASSES, Memory};
 
     #[test]
-    fn pieces_are_aligned_and_fit() {
-        let memory = Memory::new().unwrap();
-        for (asked, given) in [(0, 4096), (1, 4096), (4097, 32768), (65536, 65536)] {
-            let piece = memory.take(asked).unwrap();
-            assert_eq!((piece.len(), piece.as_ptr().addr() % ALIGN), (given, 0));
-            memory.give(piece);
+    fn buffers_are_aligned_and_sized_by_class() {
+        let pool = Memory::new().unwrap();
+        for (requested, given) in [(0, 4096), (1, 4096), (4097, 32768), (65536, 65536)] {
+            let buf = pool.take(requested).unwrap();
+            assert_eq!((buf.len(), buf.as_ptr().addr() % ALIGN), (given, 0));
+            pool.give(buf);
         }
-        assert!(memory.take(PIECE_BYTES_MAX + 1).is_none());
-        for (room, given) in [(4096, 4096), (40_000, 32768), (1 << 20, 65536)] {
-            let piece = memory.lend_within(room);
-            assert_eq!(piece.len(), given);
-            memory.give(piece);
+        assert!(pool.take(BUFFER_BYTES_MAX + 1).is_none());
+        for (limit, given) in [(4096, 4096), (40_000, 32768), (1 << 20, 65536)] {
+            let buf = pool.lend_within(limit);
+            assert_eq!(buf.len(), given);
+            pool.give(buf);
         }
     }
 
     #[test]
-    fn lent_buffers_never_run_out_and_leave_half_of_the_pool_to_reads() {
-        let memory = Memory::new().unwrap();
-        let lent: Vec<_> = (0..1000).map(|at| memory.lend(CLASSES[at % 3].0)).collect();
-        let free = |memory: &Memory| memory.free().each_ref().map(Vec::len);
-        assert_eq!(free(&memory), [64, 16, 16, 16]);
-        lent.into_iter().for_each(|piece| memory.give(piece));
-        assert_eq!(free(&memory), CLASSES.map(|(_, count)| count));
-        assert!(memory.on_heap().is_empty());
+    fn core_buffers_never_run_out_and_leave_half_the_pool_for_reads() {
+        let pool = Memory::new().unwrap();
+        let lent: Vec<_> = (0..1000).map(|at| pool.lend(CLASSES[at % 3].0)).collect();
+        let free = |pool: &Memory| pool.free().each_ref().map(Vec::len);
+        assert_eq!(free(&pool), [64, 16, 16, 16]);
+        lent.into_iter().for_each(|buf| pool.give(buf));
+        assert_eq!(free(&pool), CLASSES.map(|(_, count)| count));
+        assert!(pool.on_heap().is_empty());
     }
 
     #[test]
-    fn what_is_gone_is_gone_until_it_comes_back() {
-        let memory = Memory::new().unwrap();
-        let mut taken: Vec<_> = std::iter::from_fn(|| memory.take(1)).collect();
+    fn exhausted_pool_recovers_when_a_buffer_is_freed() {
+        let pool = Memory::new().unwrap();
+        let mut taken: Vec<_> = std::iter::from_fn(|| pool.take(1)).collect();
         assert_eq!(taken.len(), CLASSES.iter().map(|(_, count)| count).sum::<usize>());
-        assert!(memory.take(0).is_none());
-        let large = taken.iter().position(|piece| piece.len() == PIECE_BYTES_MAX).unwrap();
-        memory.give(taken.swap_remove(large));
-        assert_eq!(memory.take(1).unwrap().len(), PIECE_BYTES_MAX);
+        assert!(pool.take(0).is_none());
+        let large = taken.iter().position(|buf| buf.len() == BUFFER_BYTES_MAX).unwrap();
+        pool.give(taken.swap_remove(large));
+        assert_eq!(pool.take(1).unwrap().len(), BUFFER_BYTES_MAX);
     }
 }

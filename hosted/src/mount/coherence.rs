@@ -20,6 +20,7 @@
 //! * No mutex is held across a call into [`Kernel`] that can block.
 
 use crate::fuse::{Buffer, Caching, Notified};
+use crate::sync::locked;
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, Request, RequestId, Valid};
 use outrider_core::format::Ino;
@@ -29,7 +30,7 @@ use pages::{InvalidationId, Pages, Role};
 use records::Place;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 mod barrier;
@@ -105,9 +106,9 @@ pub enum Action {
     Submit(RequestId, Request<Buffer>),
     /// [Run](Coherence::run) this task on a thread that may block.
     Run(Task),
-    /// Tell the core that the reply barrier of this recall has passed.
+    /// Report to the core that the reply barrier of this recall has passed.
     RepliesApplied(Recall),
-    /// Tell the core that this recall is complete.
+    /// Report to the core that this recall is complete.
     Invalidated(Recall),
 }
 
@@ -168,14 +169,9 @@ pub struct Coherence {
     pages: Mutex<Pages>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic aborts the program, so no thread goes on with half-updated records.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Coherence {
     /// Records a request, in the order in which the kernel sent them. `is_ioctl` marks a GETATTR or
-    /// SETATTR that stands for an ioctl, whose reply has no attributes.
+    /// SETATTR that was decoded from an ioctl, whose reply has no attributes.
     pub fn begin(&self, id: RequestId, request: &Request<Buffer>, is_ioctl: bool) -> Tracked {
         let (op, thread) = (&request.op, request.caller.pid);
         let mut subject = match *op {
@@ -276,9 +272,9 @@ impl Coherence {
     }
 
     /// Invalidates what it can when the lease has expired. Pages that may be dirty stay, unless the
-    /// lease is lost `for_good`.
-    pub fn lose_lease(&self, for_good: bool) -> Vec<Action> {
-        let pages = locked(&self.pages).lose_lease(for_good);
+    /// loss `is_permanent`.
+    pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
+        let pages = locked(&self.pages).lose_lease(is_permanent);
         pages.into_iter().chain([Work::InvalidateAllAttributes.into()]).collect()
     }
 

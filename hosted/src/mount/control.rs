@@ -1,5 +1,4 @@
-//! What a mount reports about itself through virtual extended attributes: status, counters,
-//! latencies and queries.
+//! The mount's virtual extended attributes: status, counters, latencies and queries.
 
 pub(super) mod latency;
 pub(super) mod queries;

@@ -1,6 +1,4 @@
-//! The core as the front-end sees it, so that tests can put another in its place.
-//!
-//! What this module deliberately doesn't know: when the core is called, and why.
+//! The dispatcher's interface to the core, which tests implement with a fake.
 
 use super::buffers::Piece;
 use super::control::status::Facts;
@@ -15,10 +13,10 @@ use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_hal::Instant;
 use std::cell::Cell;
 
-/// What a mount's front-end asks of its core: see [`Mount`], which says what each means.
+/// The operations that the dispatcher needs. [`Mount`] documents each.
 pub trait Core {
-    /// Takes a request, or gives it back.
-    #[allow(clippy::result_large_err, reason = "what isn't taken goes back whole")]
+    /// Submits a request, or returns it if the core cannot accept it.
+    #[allow(clippy::result_large_err, reason = "a rejected request is returned whole")]
     fn submit(
         &mut self,
         now: Instant,
@@ -26,60 +24,60 @@ pub trait Core {
         request: Request<Piece>,
     ) -> Result<(), Request<Piece>>;
 
-    /// The next thing it has to say.
+    /// The next answer for a request in flight.
     fn poll_answer(&mut self) -> Option<(RequestId, Answer<Piece>)>;
 
-    /// Says something about a request in flight.
+    /// Resumes a request in flight.
     fn resume(&mut self, now: Instant, id: RequestId, resume: Resume);
 
-    /// Whether data that were said to be transferred are still on their way.
-    fn note_behind(&mut self, behind: bool);
+    /// Reports whether write-behind has pending writes.
+    fn note_behind(&mut self, has_pending: bool);
 
-    /// Takes what a program asks about a lock of a file; false if there is no place for it.
+    /// Submits a file lock request. Returns false if there is no slot for it.
     fn ask_file_lock(&mut self, id: RequestId, want: Want, lock: &FileLock) -> bool;
 
-    /// What a process had locked of a file by fcntl(2) is free.
+    /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
-    /// The next thing that the kernel is to forget.
+    /// The next request to invalidate the kernel's caches.
     fn poll_recall(&mut self) -> Option<Recall>;
 
-    /// All threads that were told of it have heard that.
+    /// Reports that all threads have applied the replies that this invalidation covers.
     fn heard(&mut self, now: Instant, recall: &Recall);
 
-    /// The kernel has forgotten it.
+    /// Reports that this invalidation is complete.
     fn forgotten(&mut self, now: Instant, recall: &Recall);
 
-    /// Where it is in its life.
+    /// The lifecycle state.
     fn state(&self) -> MountState;
 
-    /// What it has done.
+    /// The core's counters.
     fn counters(&self) -> Counters;
 
-    /// What it knows of its volume.
+    /// The core's view of its volume.
     fn facts(&self) -> Facts;
 
-    /// Its locks.
+    /// The cluster locks.
     fn locks(&self) -> Vec<View>;
 
-    /// The locks of files that programs hold.
+    /// The file locks that programs hold.
     fn file_locks(&self) -> Vec<FileLock>;
 }
 
-/// Calls into a core, from any thread, one at a time; whoever drives it goes on afterwards.
+/// Serialized access to a core from any thread. The core's driver continues any work left over.
 pub trait CoreHandle: Send + Sync + 'static {
     /// The core.
     type Core: Core;
 
-    /// Calls into the core, with the time. Short: the core stands still meanwhile.
+    /// Calls `act` with the core and the current time. Keep it short: the core is locked.
     fn with<R>(&self, act: impl FnOnce(&mut Self::Core, Instant) -> R) -> R;
 
-    /// The same, and has the core work before this returns. `see` is shown the core whenever it may
-    /// have something to say.
+    /// Like [`with`](Self::with), and steps the core before returning. `collect` is called whenever
+    /// the core may have output.
     fn work<R>(
         &self,
         act: impl FnOnce(&mut Self::Core, Instant) -> R,
-        see: impl FnMut(&mut Self::Core),
+        collect: impl FnMut(&mut Self::Core),
     ) -> R;
 }
 
@@ -101,8 +99,8 @@ impl Core for Mount<'static> {
         Mount::resume(self, now, id, resume);
     }
 
-    fn note_behind(&mut self, behind: bool) {
-        Mount::note_behind(self, behind);
+    fn note_behind(&mut self, has_pending: bool) {
+        Mount::note_behind(self, has_pending);
     }
 
     fn ask_file_lock(&mut self, id: RequestId, want: Want, lock: &FileLock) -> bool {
@@ -162,7 +160,7 @@ impl CoreHandle for Handle<Mount<'static>> {
     fn work<R>(
         &self,
         act: impl FnOnce(&mut Mount<'static>, Instant) -> R,
-        mut see: impl FnMut(&mut Mount<'static>),
+        mut collect: impl FnMut(&mut Mount<'static>),
     ) -> R {
         let (before, changes) = (Cell::new(None), Cell::new(false));
         let act = |mount: &mut Mount<'static>, now| {
@@ -171,9 +169,9 @@ impl CoreHandle for Handle<Mount<'static>> {
         };
         let result = Handle::work(self, act, |mount| {
             changes.set(changes.get() || before.get() != Some(mount.state()));
-            see(mount);
+            collect(mount);
         });
-        // Who drives it sees what has become of it after a turn.
+        // The owner sees a state change only after a turn of the pump.
         if changes.get() {
             self.wake();
         }

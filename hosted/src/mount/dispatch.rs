@@ -14,6 +14,7 @@ use super::interrupts::Interrupts;
 use super::io::transfer::{DataDevice, block_start};
 use super::io::workers::{Leave, Movers};
 use crate::fuse::{Buffer, Filesystem, Replies, is_dying, verdict};
+use crate::sync::locked;
 use admission::{Queue, Waiting};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
@@ -29,7 +30,7 @@ use outrider_hal::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 
 mod admission;
@@ -132,12 +133,6 @@ pub struct FrontEnd<H: CoreHandle> {
     /// Some program has asked for a lock of a file.
     has_locked: AtomicBool,
     tally: Tally,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A thread that panicked here holds no half-made state: each critical section is one push or
-    // pop. The program aborts anyway.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<H: CoreHandle> FrontEnd<H> {

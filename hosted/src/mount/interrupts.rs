@@ -7,77 +7,76 @@
 //!
 //! * The request of a thread that is visible in `/proc` is cancelled only for a fatal signal:
 //!   programs that handle a signal do not expect EINTR from files. A fatal signal is noticed within
-//!   [`AGAIN`], even if a handled one came first.
+//!   [`POLL_INTERVAL`], even if a handled one came first.
 //! * For any other thread the two cases look the same. Its request is cancelled if it still waits
 //!   [`HIDDEN_THREAD_TIMEOUT`] after the signal.
 
 use crate::fuse::has_fatal_signal;
+use crate::sync::{locked, unpoisoned};
 use outrider_core::client::op::RequestId;
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Poll interval for the signals of waiting threads.
-const AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longer than a failover or the eviction of a client takes with default settings, and shorter
 /// than systemd waits for a killed process.
 const HIDDEN_THREAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 struct Signalled {
-    /// The waiting thread of each request, and when its signal came.
+    /// The waiting thread of each request, and when its signal arrived.
     requests: BTreeMap<RequestId, (u32, Instant)>,
-    /// One has come since they were looked at.
+    /// A signal has arrived since the last check.
     is_new: bool,
     closing: bool,
 }
 
-/// The requests, for the thread that gives them up.
+/// The interrupted requests, for the thread that cancels them.
 #[derive(Debug, Default)]
 pub(super) struct Interrupts {
     signalled: Mutex<Signalled>,
-    news: Condvar,
+    changed: Condvar,
 }
 
 impl Interrupts {
     fn signalled(&self) -> MutexGuard<'_, Signalled> {
-        // A thread that panicked here holds no half-made state: each change is one insertion or
-        // removal.
-        self.signalled.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.signalled)
     }
 
-    /// A signal has come for the thread that waits for this request.
+    /// Records a signal for the thread that waits for this request.
     pub(super) fn add(&self, id: RequestId, pid: u32) {
         let mut signalled = self.signalled();
         signalled.requests.entry(id).or_insert((pid, Instant::now()));
         signalled.is_new = true;
-        self.news.notify_one();
+        self.changed.notify_one();
     }
 
-    /// The request was answered.
+    /// Removes a request that has completed.
     pub(super) fn remove(&self, id: RequestId) {
         self.signalled().requests.remove(&id);
     }
 
-    /// Waits for a signal, or for [`AGAIN`]: the requests that are to be given up then, which are
-    /// forgotten. None when it is closed.
+    /// Waits for a signal, or for [`POLL_INTERVAL`]. Removes and returns the requests to cancel.
+    /// `None` once closed.
     pub(super) fn next(&self) -> Option<Vec<RequestId>> {
         let is_quiet = |at: &mut Signalled| !at.closing && !std::mem::take(&mut at.is_new);
-        let woken = self.news.wait_timeout_while(self.signalled(), AGAIN, is_quiet);
-        let signalled = woken.unwrap_or_else(PoisonError::into_inner).0;
+        let woken = self.changed.wait_timeout_while(self.signalled(), POLL_INTERVAL, is_quiet);
+        let signalled = unpoisoned(woken).0;
         let waiting = (!signalled.closing).then(|| signalled.requests.clone())?;
         drop(signalled);
-        let ending =
+        let cancellable =
             waiting.iter().filter(|(_, (pid, since))| should_cancel(*pid, since.elapsed()));
-        let ended: Vec<_> = ending.map(|(id, _)| *id).collect();
-        self.signalled().requests.retain(|id, _| !ended.contains(id));
-        Some(ended)
+        let cancelled: Vec<_> = cancellable.map(|(id, _)| *id).collect();
+        self.signalled().requests.retain(|id, _| !cancelled.contains(id));
+        Some(cancelled)
     }
 
-    /// Ends the wait for good.
+    /// Makes [`next`](Self::next) return `None`.
     pub(super) fn close(&self) {
         self.signalled().closing = true;
-        self.news.notify_all();
+        self.changed.notify_all();
     }
 }
 

@@ -6,9 +6,8 @@ use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
 use std::io::{self, Read};
 
-/// `CLOCK_BOOTTIME`: goes on while the host is suspended, so that a lease that ran out meanwhile is
-/// seen to have done so. What it has missed while a hypervisor kept the host from running is added
-/// as soon as [that is known](crate::platform::pause).
+/// `CLOCK_BOOTTIME`, which advances during suspend, so a lease that expired meanwhile is seen as
+/// expired. Time lost to a hypervisor pause is added once it is [detected](crate::platform::pause).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
@@ -25,7 +24,7 @@ impl Clock for BootClock {
 pub struct SystemEntropy(File);
 
 impl SystemEntropy {
-    /// Opens it, so that a system without it is found out at start.
+    /// Opens and reads it once, so that a system without it fails at startup.
     pub fn open() -> io::Result<SystemEntropy> {
         let mut entropy = SystemEntropy(File::open("/dev/urandom")?);
         entropy.0.read_exact(&mut [0; 1])?;
@@ -35,6 +34,6 @@ impl SystemEntropy {
 
 impl Entropy for SystemEntropy {
     fn fill(&mut self, bytes: &mut [u8]) {
-        self.0.read_exact(bytes).expect("/dev/urandom was readable at start and never ends");
+        self.0.read_exact(bytes).expect("/dev/urandom was readable at startup");
     }
 }

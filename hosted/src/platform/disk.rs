@@ -1,29 +1,27 @@
-//! The shared device as a file or block device.
+//! The shared device, backed by a file or block device.
 //!
 //! ```text
-//!   submit --> [ asked ] -- start_and_await --> reads ----> ring ---------> poll
-//!                  |               |                          | failed        ^
-//!                  |               '----------> the rest --.  v               |
-//!                  '------- start -----------------------> threads -----------'
+//!   submit --> [ queued ] -- start_and_await --> reads ----> io_uring -----> poll
+//!                  |                |                          | failed        ^
+//!                  |                '----------> the rest --.  v               |
+//!                  '------- start ------------------------> threads -----------'
 //! ```
 //!
 //! # Invariants
 //!
-//! * Every request that was taken, and started, completes exactly once; its buffer is with the
-//!   request, then with one thread or the kernel, then with the completion.
-//! * Reads of neighbouring blocks that wait at the same time go in one transfer, and so do writes.
-//! * A flush covers every write that had *completed* before the flush was submitted: nothing is
-//!   ordered between requests in flight, as the hal promises nothing there. Those that only count
-//!   as completed are waited for: see [`behind`](crate::platform::write_behind).
-//! * All users of a device on one host transfer the same way, directly or through the page cache:
-//!   mixed, they would not see each other's writes. Direct is tried first, and what can't do it
-//!   (some file systems) can't for any user.
-//! * **A thread waits in each write.** That a process has ended is proof that it writes no more: to
-//!   who takes its [slot](crate::sys::host::SlotLock), to its watchdog, to an operator.
-//!   A process outlasts the calls of its threads, but not what it has submitted through io_uring.
-//!   So only reads go there.
-//!
-//! What this module deliberately doesn't know: what the blocks hold.
+//! * Every accepted and started request completes exactly once. Its buffer is owned by the request,
+//!   then by one thread or the kernel, then by the completion.
+//! * Queued reads of adjacent blocks are merged into one transfer, and so are writes.
+//! * A flush covers every write that had *completed* before the flush was submitted. Requests in
+//!   flight are unordered, as the hal allows. A flush also waits for
+//!   [write-behind](crate::platform::write_behind), whose writes count as completed.
+//! * All users of a device on one host use the same mode, direct or buffered. With mixed modes they
+//!   would not see each other's writes. Direct I/O is tried first, and a file system that lacks it
+//!   does so for every user.
+//! * **Every write is a blocking call.** A process's exit proves that it writes no more: the next
+//!   holder of its [slot](crate::sys::host::SlotLock), its watchdog and the operator rely on that.
+//!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
+//!   io_uring.
 
 use crate::platform::wait::Bell;
 use crate::platform::write_behind::Behind;
@@ -46,8 +44,8 @@ mod threads;
 
 pub(crate) use ring::open_ring;
 
-/// Requests that may be queued or running.
-const QUEUE: usize = 256;
+/// Most requests queued or in flight.
+const QUEUE_DEPTH: usize = 256;
 
 /// How a device is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,23 +56,23 @@ pub enum Access {
     ReadWrite,
 }
 
-/// An open file or block device. What is submitted waits for its neighbours until it is
-/// [started](Self::start).
+/// An open file or block device. Submitted requests are queued, so that adjacent ones can be
+/// merged, until they are [started](Self::start).
 pub struct FileDevice {
     blocks: u64,
-    bell: Bell,
-    /// What others have still to write.
-    behind: Arc<Behind>,
-    /// Submitted, and not started.
-    asked: Requests,
+    waker: Bell,
+    /// File data that the mount's I/O workers have yet to write.
+    write_behind: Arc<Behind>,
+    /// Requests that are submitted but not started.
+    queued: Requests,
     ring: Option<Ring>,
     threads: Threads,
     ready: VecDeque<Completion<'static>>,
-    /// Requests that were taken and not given back.
-    taken: usize,
+    /// Requests that are accepted and not yet returned by `poll`.
+    outstanding: usize,
 }
 
-/// Opens a file for block transfers, directly where its file system can.
+/// Opens a file for block I/O, with O_DIRECT if its file system supports that.
 pub fn open_file(path: &Path, access: Access) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(access == Access::ReadWrite);
@@ -91,58 +89,60 @@ pub fn count_blocks(mut file: &File) -> io::Result<u64> {
 }
 
 impl FileDevice {
-    /// Opens the device. The bell rings when there are completions.
-    pub fn open(path: &Path, access: Access, bell: Bell) -> io::Result<FileDevice> {
-        FileDevice::open_behind(path, access, bell, Arc::default())
+    /// Opens the device. `waker` is woken when there are completions.
+    pub fn open(path: &Path, access: Access, waker: Bell) -> io::Result<FileDevice> {
+        FileDevice::open_behind(path, access, waker, Arc::default())
     }
 
-    /// The same, for who has file data written by others, of which some may be behind.
+    /// Like [`open`](Self::open), for a mount whose I/O workers use write-behind.
     pub fn open_behind(
         path: &Path,
         access: Access,
-        bell: Bell,
-        behind: Arc<Behind>,
+        waker: Bell,
+        write_behind: Arc<Behind>,
     ) -> io::Result<FileDevice> {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
         let ring = Ring::new(Arc::clone(&file), blocks);
-        let threads = Threads::new(file, bell.clone(), Arc::clone(&behind))?;
-        let (asked, ready) = (Requests::new(), VecDeque::new());
-        Ok(FileDevice { blocks, bell, behind, asked, ring, threads, ready, taken: 0 })
+        let threads = Threads::new(file, waker.clone(), Arc::clone(&write_behind))?;
+        let (queued, ready) = (Requests::new(), VecDeque::new());
+        Ok(FileDevice { blocks, waker, write_behind, queued, ring, threads, ready, outstanding: 0 })
     }
 
-    /// Has a thread that has made a transfer call this instead of ringing the bell. What it starts
-    /// meanwhile it transfers itself: a row of writes and flushes wakes nobody else.
-    pub fn follow_with(&self, follow: impl Fn() + Send + Sync + 'static) {
-        self.threads.follow_with(Box::new(follow));
+    /// Sets a hook that a disk thread calls after a transfer, instead of using the waker. That
+    /// thread then executes the requests that the hook starts, so a chain of writes and flushes
+    /// wakes no other thread.
+    pub fn follow_with(&self, hook: impl Fn() + Send + Sync + 'static) {
+        self.threads.follow_with(Box::new(hook));
     }
 
-    /// What to sleep on beside the bell, if reads go through io_uring.
+    /// A descriptor to poll in addition to the waker, if reads use io_uring.
     #[must_use]
     pub fn readiness(&self) -> Option<Arc<OwnedFd>> {
         self.ring.as_ref().map(Ring::readiness)
     }
 
-    /// Starts what was submitted.
+    /// Starts the submitted requests on the disk threads.
     pub fn start(&mut self) {
-        self.threads.start(&mut self.asked);
+        self.threads.start(&mut self.queued);
     }
 
-    /// The same, for the thread that sleeps on [`readiness`](Self::readiness) and waits for nothing
-    /// else: the kernel ends a read in the thread that has submitted it, when that can be woken.
+    /// Like [`start`](Self::start), but sends reads to io_uring. Only for the thread that sleeps on
+    /// [`readiness`](Self::readiness) and blocks nowhere else: the kernel completes a read in the
+    /// submitting thread, once it can wake it.
     pub fn start_and_await(&mut self) {
         if let Some(ring) = &mut self.ring {
             let is_free = |request: &BlockRequest<'_>| match request.op {
-                BlockOp::Read(blkno, _) => !self.behind.has_block(blkno),
+                BlockOp::Read(blkno, _) => !self.write_behind.has_block(blkno),
                 BlockOp::Write(..) | BlockOp::Flush => false,
             };
             let mut reads;
-            (reads, self.asked) = self.asked.drain(..).partition(is_free);
+            (reads, self.queued) = self.queued.drain(..).partition(is_free);
             while let Some(neighbours) = take_neighbours(&mut reads, self.threads.joins()) {
                 ring.read(neighbours);
             }
             if !ring.submit() {
-                self.bell.ring();
+                self.waker.ring();
             }
         }
         self.start();
@@ -155,16 +155,16 @@ impl BlockDevice<'static> for FileDevice {
     }
 
     fn submit(&mut self, request: BlockRequest<'static>) -> Result<(), BlockRequest<'static>> {
-        if self.taken >= QUEUE {
+        if self.outstanding >= QUEUE_DEPTH {
             return Err(request);
         }
-        self.taken += 1;
-        if is_inside(&request.op, self.blocks) {
-            self.asked.push_back(request);
+        self.outstanding += 1;
+        if is_in_range(&request.op, self.blocks) {
+            self.queued.push_back(request);
         } else {
             let BlockRequest { tag, op } = request;
             self.ready.push_back(Completion { tag, op, result: Err(IoError::OutOfRange) });
-            self.bell.ring();
+            self.waker.ring();
         }
         Ok(())
     }
@@ -176,25 +176,25 @@ impl BlockDevice<'static> for FileDevice {
                 let done = |BlockRequest { tag, op }| Completion { tag, op, result: Ok(()) };
                 match read {
                     Ok(requests) => self.ready.extend(requests.into_iter().map(done)),
-                    // They find out whose error it is, if it is the device's at all.
+                    // The disk threads retry the read, and attribute any error to its block.
                     Err(mut requests) => self.threads.start(&mut requests),
                 }
             }
         }
         let completion = self.ready.pop_front()?;
-        self.taken -= 1;
+        self.outstanding -= 1;
         Some(completion)
     }
 }
 
-fn is_inside(op: &BlockOp<'_>, blocks: u64) -> bool {
+fn is_in_range(op: &BlockOp<'_>, blocks: u64) -> bool {
     match op {
         BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => blkno.0 < blocks,
         BlockOp::Flush => true,
     }
 }
 
-/// What to call an error of a transfer.
+/// Maps an I/O error to the hal's.
 pub(crate) fn transfer_error(error: &io::Error) -> IoError {
     match error.kind() {
         ErrorKind::UnexpectedEof => IoError::OutOfRange,
@@ -220,7 +220,7 @@ mod tests {
 
     struct Rig {
         device: FileDevice,
-        bell: Bell,
+        waker: Bell,
         dir: tempfile::TempDir,
     }
 
@@ -228,8 +228,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         std::fs::File::create(&path).unwrap().set_len(BLOCKS * 4096 + 100).unwrap();
-        let bell = Bell::new().unwrap();
-        Rig { device: FileDevice::open(&path, access, bell.clone()).unwrap(), bell, dir }
+        let waker = Bell::new().unwrap();
+        Rig { device: FileDevice::open(&path, access, waker.clone()).unwrap(), waker, dir }
     }
 
     impl Rig {
@@ -246,7 +246,7 @@ mod tests {
                 }
                 let until = Instant(10_000_000_000);
                 wait(
-                    &self.bell,
+                    &self.waker,
                     ring.as_ref().map(AsFd::as_fd).as_slice(),
                     Instant(0),
                     Some(until),
@@ -261,12 +261,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_with_many_in_flight() {
+    fn concurrent_writes_are_read_back() {
         write_and_read(rig(Access::ReadWrite));
     }
 
     #[test]
-    fn so_it_is_where_there_is_no_ring() {
+    fn concurrent_writes_are_read_back_without_io_uring() {
         let mut rig = rig(Access::ReadWrite);
         rig.device.ring = None;
         write_and_read(rig);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_moved_together_and_nothing_else() {
+    fn only_adjacent_requests_are_merged() {
         let read = |blkno| BlockOp::Read(BlockNo(blkno), block(0));
         let write = |blkno| BlockOp::Write(BlockNo(blkno), block(0));
         let mut waiting = Requests::new();
@@ -305,9 +305,9 @@ mod tests {
         waiting.extend(
             (0..TOGETHER as u64 + 1).map(|at| BlockRequest { tag: Tag(0), op: read(100 + at) }),
         );
-        let mut next = |joined| {
-            let taken = take_neighbours(&mut waiting, joined)?;
-            Some(taken.iter().map(|request| place(&request.op)).collect::<Vec<_>>())
+        let mut next = |merge| {
+            let outstanding = take_neighbours(&mut waiting, merge)?;
+            Some(outstanding.iter().map(|request| place(&request.op)).collect::<Vec<_>>())
         };
         let reads = |from, to| (from..to).map(|at| Some((false, at))).collect::<Vec<_>>();
         assert_eq!(next(true).unwrap(), reads(4, 7));
@@ -320,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_that_of_its_block() {
+    fn merged_read_error_affects_only_its_block() {
         let mut rig = rig(Access::ReadWrite);
-        // Somebody cuts the volume.
+        // Truncate the volume under the open device.
         std::fs::write(rig.dir.path().join("volume"), [0; 4 * 4096]).unwrap();
         for round in 0..10 {
             for index in 0..8 {
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_come_back_with_the_buffer() {
+    fn out_of_range_and_read_only_errors_complete() {
         let mut rig = rig(Access::ReadOnly);
         rig.submit(1, BlockOp::Read(BlockNo(BLOCKS), block(0)));
         assert_eq!(rig.next().result, Err(IoError::OutOfRange));

@@ -1,8 +1,8 @@
-//! The one region of memory a node lives in, bought at start and kept until the process ends; and
-//! memory for what is asked again and again by a process that stays.
+//! Memory for the core: a node's region, which is mapped at startup and never freed, and reusable
+//! memory for repeated work in a long-running process.
 //!
-//! Most of what a node does is to look things up here and there in a large region, so the system is
-//! asked for huge pages: with small ones it spends its time finding out where they are.
+//! A node mostly makes random accesses to a large region, so the region uses huge pages. With small
+//! pages, TLB misses dominate.
 
 use memmap2::{Advice, MmapMut, MmapOptions};
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, lend};
@@ -12,16 +12,16 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
 
-/// Pages are aligned at least like this.
+/// The minimum alignment of a page.
 const PAGE_ALIGN: usize = 4096;
-/// A huge page has that many bytes, and begins at a multiple of them.
+/// Size and alignment of a huge page.
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Buys a region of this many bytes, aligned as an arena wants it.
+/// Maps a region of this many bytes, aligned for an arena.
 ///
 /// # Errors
 ///
-/// If there is not that much memory.
+/// If there is not enough memory.
 pub fn region(bytes: usize) -> io::Result<&'static mut [MaybeUninit<u8>]> {
     const { assert!(REGION_ALIGN <= PAGE_ALIGN) };
     zeroed(bytes).map(lend)
@@ -44,43 +44,44 @@ pub fn measured_region(measure: &Arena<'_>) -> io::Result<&'static mut [MaybeUni
     Ok(lend(&mut Box::leak(Box::new(map))[..bytes]))
 }
 
-/// Buys so many bytes that are zero, aligned to a page.
+/// Maps zeroed, page-aligned memory that is never freed.
 pub(crate) fn zeroed(bytes: usize) -> io::Result<&'static mut [u8]> {
-    // The system aligns what is made of whole huge pages.
+    // Linux aligns a mapping whose size is a multiple of the huge page size.
     let whole = bytes.max(1).checked_next_multiple_of(HUGE_PAGE).ok_or(ErrorKind::OutOfMemory)?;
     let map = MmapMut::map_anon(whole)?;
-    // Where there are none it is only slower. What is left over takes small ones.
+    // Without huge pages it is only slower. The remainder uses small pages.
     let _ = map.advise_range(Advice::HugePage, 0, bytes - bytes % HUGE_PAGE);
     let map = Box::leak(Box::new(map));
     Ok(&mut map[..bytes])
 }
 
-/// Says that the kernel may need this thread, and those that it starts, to free memory: when they
-/// want some themselves, they are not made to wait until dirty pages are written.
+/// Marks this thread, and those that it starts, as needed for memory reclaim (`PR_SET_IO_FLUSHER`).
+/// Their allocations then do not wait for write-back of dirty pages.
 pub fn serve_reclaim() {
-    // Only user 0 may. Of a user's mount the kernel keeps few dirty pages, as of any by FUSE.
+    // Needs root. The kernel keeps few dirty pages for an unprivileged mount, as for any FUSE
+    // mount.
     let _ = configure_io_flusher_behavior(true);
 }
 
-/// Has all threads allocate from one heap; to be called before there are others. The GNU C library
-/// would give several a heap each, and each would keep the most that it ever held.
+/// Makes all threads allocate from one malloc arena. Call it before starting threads. By default
+/// glibc creates several arenas, and each stays at its peak size.
 #[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "no library wraps mallopt"))]
 pub fn share_heap() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes two numbers, and sets a limit under the allocator's own lock.
+    // SAFETY: the call takes two integers, and sets a limit under the allocator's own lock.
     unsafe {
         nix::libc::mallopt(nix::libc::M_ARENA_MAX, 1);
     }
 }
 
-/// Keeps the program and all that it has bought in memory once they are touched: a lease doesn't
-/// wait for them to be read back.
+/// Locks the current mappings into memory as they are touched, so that lease renewal never waits
+/// for paging.
 pub fn keep_resident() {
-    // A user may lock too little.
+    // An unprivileged user's `RLIMIT_MEMLOCK` may be too low.
     let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
 
-/// Heap buffers that are borrowed for `'static`, as a core wants them, and freed when they return.
+/// Heap buffers with the `'static` lifetime that a core needs. They are freed when returned.
 #[derive(Debug, Default)]
 pub(crate) struct HeapBuffers {
     /// Address and length of each.
@@ -114,16 +115,16 @@ impl HeapBuffers {
     }
 }
 
-/// Memory for what goes before the process does. It is given back with this.
+/// Memory for a short-lived arena. It is freed on drop.
 #[derive(Debug, Default)]
 pub struct Passing(Box<[MaybeUninit<u8>]>);
 
 impl Passing {
-    /// What `carve` carves, after it has been measured by it.
+    /// Runs `carve` twice: once to measure, then on a region of the measured size.
     ///
     /// # Errors
     ///
-    /// If more is carved than was measured.
+    /// If the second run needs more than the first.
     pub fn carve<'m, T>(
         &'m mut self,
         mut carve: impl FnMut(&mut Arena<'m>) -> Result<T, ArenaFull>,
@@ -144,7 +145,7 @@ mod tests {
     use outrider_core::arena::ArenaFull;
 
     #[test]
-    fn what_was_measured_is_there_again_and_again() {
+    fn scratch_region_is_resized_for_each_use() {
         let mut memory = Passing::default();
         for count in [3, 70_000, 1] {
             let numbers = memory.carve(|arena| arena.slice(count, |at| at)).unwrap();

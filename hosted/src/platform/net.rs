@@ -1,16 +1,14 @@
-//! Connections as non-blocking TCP sockets.
+//! The hal's network on non-blocking TCP sockets.
+//!
+//! The pump, not this module, limits the number of connections.
 //!
 //! # Invariants
 //!
-//! * Neither a read nor a write ever blocks, and "nothing there" is never mistaken for "the peer
-//!   has finished": a stream is read only after a look has shown that there is something.
-//! * A socket is told of once for each change (edge-triggered), and what was told is remembered
-//!   until the socket itself denies it. So a node that can't take more costs no wakeups, and what
-//!   has come meanwhile is not forgotten.
-//! * A stream's name is never used again.
-//!
-//! What this module deliberately doesn't know: how many connections there may be. The pump follows
-//! as many as its node's limits say, and accepts and makes no others.
+//! * Reads and writes never block, and "no data" is never mistaken for EOF: a stream is read only
+//!   after a peek has shown that it is ready.
+//! * Readiness is edge-triggered, and is remembered until the socket returns EAGAIN. So a node that
+//!   cannot accept more data causes no wake-ups, and misses none that arrived meanwhile.
+//! * Stream ids are never reused.
 
 use embedded_io::{ErrorType, Read, ReadReady, Write, WriteReady};
 use outrider_hal::{Endpoint, NetError, Network, StreamId};
@@ -26,20 +24,20 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
-/// Descriptors that a process has open besides connections, with plenty to spare.
-const OTHERS: u64 = 256;
-/// Changes taken from the system at a time.
-const CHANGES: usize = 64;
-/// The listener among the names of streams.
+/// Descriptors reserved for everything but connections, with a wide margin.
+const RESERVED_FDS: u64 = 256;
+/// Most events per `epoll_wait`.
+const EVENTS_MAX: usize = 64;
+/// The listener's key in epoll, which no stream id equals.
 const LISTENER: u64 = 0;
 
-/// Sees to it that this process can have so many connections; false if the system doesn't let it.
+/// Raises `RLIMIT_NOFILE` to allow this many connections. Returns false if the system refuses.
 ///
-/// Programs that it starts inherit the limit, and some do something for each descriptor that there
-/// could be. So it is raised only as far as it must be.
+/// Child processes inherit the limit, and some loop over every possible descriptor. So it is raised
+/// only as far as needed.
 #[must_use]
 pub fn allow_connections(streams: u32) -> bool {
-    let needed = u64::from(streams) + OTHERS;
+    let needed = u64::from(streams) + RESERVED_FDS;
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= needed) {
         return true;
@@ -49,7 +47,7 @@ pub fn allow_connections(streams: u32) -> bool {
     raised.is_ok() && current == needed
 }
 
-/// A TCP connection, made or being made.
+/// A TCP connection, established or connecting.
 #[derive(Debug)]
 pub struct TcpLink {
     socket: TcpStream,
@@ -69,7 +67,7 @@ pub struct TcpNetwork {
 }
 
 impl TcpNetwork {
-    /// No connections, listening nowhere.
+    /// A network without connections or a listener.
     pub fn new() -> io::Result<TcpNetwork> {
         Ok(TcpNetwork {
             epoll: Arc::new(epoll::create(CreateFlags::CLOEXEC)?),
@@ -80,31 +78,31 @@ impl TcpNetwork {
         })
     }
 
-    /// What to sleep on: it can be read when [`refresh`](Self::refresh) has something to learn.
+    /// A descriptor that is readable when [`refresh`](Self::refresh) has events to collect.
     #[must_use]
     pub fn readiness(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.epoll)
     }
 
-    /// Learns what has become ready, without waiting.
+    /// Collects readiness events without blocking.
     pub fn refresh(&mut self) -> io::Result<()> {
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         loop {
-            let mut changes = [MaybeUninit::<Event>::uninit(); CHANGES];
-            let (changes, _) = match epoll::wait(&self.epoll, &mut changes, Some(&now)) {
-                Ok(changes) => changes,
+            let mut events = [MaybeUninit::<Event>::uninit(); EVENTS_MAX];
+            let (events, _) = match epoll::wait(&self.epoll, &mut events, Some(&now)) {
+                Ok(events) => events,
                 Err(Errno::INTR) => continue,
                 Err(error) => return Err(error.into()),
             };
-            for change in &*changes {
-                let (id, flags) = (change.data.u64(), change.flags);
+            for event in &*events {
+                let (id, flags) = (event.data.u64(), event.flags);
                 if id == LISTENER {
                     self.acceptable = true;
                 } else if let Some(link) = self.streams.get_mut(&id) {
-                    link.on_change(flags);
+                    link.on_event(flags);
                 }
             }
-            if changes.len() < CHANGES {
+            if events.len() < EVENTS_MAX {
                 return Ok(());
             }
         }
@@ -125,16 +123,16 @@ impl TcpNetwork {
         // The standard library sets SO_REUSEADDR: a restarted node gets its port back at once.
         let listener = TcpListener::bind(SocketAddr::from(at))?;
         listener.set_nonblocking(true)?;
-        let changes = EventFlags::IN | EventFlags::ET;
-        epoll::add(&self.epoll, &listener, EventData::new_u64(LISTENER), changes)?;
+        let events = EventFlags::IN | EventFlags::ET;
+        epoll::add(&self.epoll, &listener, EventData::new_u64(LISTENER), events)?;
         self.listener = Some(listener);
         Ok(())
     }
 }
 
 impl TcpLink {
-    fn on_change(&mut self, flags: EventFlags) {
-        // An error is reported by the read or write it makes fail.
+    fn on_event(&mut self, flags: EventFlags) {
+        // The next read or write reports the error.
         let failed = EventFlags::ERR | EventFlags::HUP;
         if flags.intersects(EventFlags::OUT | failed) {
             self.connecting = false;
@@ -164,8 +162,8 @@ impl Network for TcpNetwork {
         match self.listener.as_ref()?.accept() {
             Ok((socket, _)) => self.add(socket, false).ok(),
             Err(error) => {
-                // Any other failure concerns a connection that failed, or will pass: the next
-                // accept is tried in the next turn.
+                // Any other error is transient or affects only one connection. The next turn tries
+                // again.
                 self.acceptable = error.kind() != ErrorKind::WouldBlock;
                 None
             }
@@ -208,8 +206,8 @@ impl ReadReady for TcpLink {
         if self.connecting || !self.readable {
             return Ok(false);
         }
-        let looked = self.socket.peek(&mut [0; 1]);
-        self.readable = !looked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        let peeked = self.socket.peek(&mut [0; 1]);
+        self.readable = !peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         Ok(self.readable)
     }
 }
@@ -257,14 +255,14 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr, TcpListener};
     use std::time::{Duration, Instant};
 
-    /// Tries until something is there, for at most ten seconds.
+    /// Retries until `attempt` returns a value, for at most ten seconds.
     fn eventually<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
         let deadline = Instant::now() + Duration::from_secs(10);
         loop {
             if let Some(value) = attempt() {
                 return value;
             }
-            assert!(Instant::now() < deadline, "nothing came");
+            assert!(Instant::now() < deadline, "timed out");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -305,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_arrive_and_the_end_is_seen() {
+    fn data_and_eof_are_received() {
         let (mut server, here, mut client, there) = pair();
         assert!(!server.stream(here).unwrap().read_ready().unwrap());
         assert_eq!(client.stream(there).unwrap().write(b"hello").unwrap(), 5);
@@ -318,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_stream_takes_no_more_and_later_does() {
+    fn full_stream_becomes_writable_after_peer_reads() {
         let (mut server, here, mut client, there) = pair();
         let chunk = [7; 65536];
         let mut sent = 0;
@@ -343,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_connection_is_reported_and_a_taken_port_too() {
+    fn refused_connection_and_busy_port_are_reported() {
         let mut client = TcpNetwork::new().unwrap();
         let refused = client.connect(free_endpoint());
         let error = refused.map(|id| {
@@ -358,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_as_many_connections_as_are_made() {
+    fn more_than_1024_connections_work() {
         if !allow_connections(2400) {
             println!("skipped: needs more descriptors");
             return;

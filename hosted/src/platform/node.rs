@@ -1,43 +1,42 @@
-//! Runs a node: any thread may call into it and have it work, and one thread turns its pump for
-//! what comes from elsewhere.
+//! The event loop of a node. Any thread can call into the node and step it. The pump thread handles
+//! I/O events and timers.
 //!
 //! ```text
 //!   owner's threads --- Handle::work ---> [ lock: node ] <--- pump thread
 //!        act, step, actions, send                             turn, Owner::collect
-//!        ring, if it must turn earlier                        unlock, Owner::deliver
-//!                                                             sleep: bell, sockets, deadline
+//!        wake, if a turn is due earlier                       unlock, Owner::deliver
+//!                                                             sleep: waker, sockets, deadline
 //! ```
 //!
-//! A thread of the device that has made a transfer takes the turn that follows in the pump thread's
-//! stead, and then makes the transfer which that has led to.
+//! A *turn* is one iteration of the pump. After a transfer, a disk thread runs the next turn
+//! inline, instead of the pump thread, and then executes the transfer that results from it.
 //!
 //! # Invariants
 //!
-//! * The node is touched only under its lock. Whoever holds it does a bounded amount of work, and
-//!   never waits for a transfer or a peer; nobody holds it who sleeps or delivers.
-//! * The lock is handed on in order of arrival: a pump with always more to do starves nobody, and
-//!   nobody starves it.
-//! * What the node wants done is done under the same lock as the step that led to it, by whichever
-//!   thread had it step. So requests to the device and bytes to a peer leave in the node's order.
-//! * Nothing is left lying. The pump thread promises, under the lock, when its next turn begins at
-//!   the latest. Who has had the node work rings the bell if it wants a turn before that, and
-//!   lowers the promise, which the bell keeps; who has only called into it rings always.
-//!   A completion is followed by a turn or a ring, and the system tells of sockets.
-//! * The owner is in one turn at a time, and has delivered before it collects again.
+//! * The node is accessed only under its lock. The holder does a bounded amount of work, and never
+//!   waits for a transfer or a peer. No thread holds the lock while it sleeps or delivers.
+//! * The lock is granted in order of arrival, so a busy pump and its callers cannot starve each
+//!   other.
+//! * The thread that steps the node executes the resulting actions before it unlocks. So device
+//!   requests and network bytes leave in the node's order.
+//! * No wake-up is lost. The pump thread records the deadline of its next turn in
+//!   `Driven::next_turn`, under the lock. [`Handle::work`] lowers that deadline and wakes the pump
+//!   thread if it needs an earlier turn; [`Handle::with`] always wakes it. Every completion is
+//!   followed by a turn or a wake-up, and epoll reports socket events.
+//! * The owner is in one turn at a time, and delivers before it collects again.
 //!
-//! # Order of locks
+//! # Lock order
 //!
-//! The node's lock comes after all locks of its owner: take what you need first, then call
-//! [`Handle::with`] or [`Handle::work`], and take nothing inside. What [`Owner::collect`] does
-//! happens under the node's lock as well, so it takes no locks but such as are never held while
-//! calling into the node. [`Owner::deliver`] is called with nothing held.
-//!
-//! What this module deliberately doesn't know: any kind of node, and what its owner wants from it.
+//! The node's lock comes after all locks of its owner: acquire those first, then call
+//! [`Handle::with`] or [`Handle::work`], and acquire none inside. [`Owner::collect`] also runs
+//! under the node's lock, so it may take only locks that are never held around a call into the
+//! node. [`Owner::deliver`] is called without the node's lock.
 
 use crate::platform::clock::BootClock;
 use crate::platform::disk::FileDevice;
 use crate::platform::net::TcpNetwork;
 use crate::platform::wait::{Bell, wait};
+use crate::sync::locked;
 use crate::sys::log::Forwarder;
 use outrider_core::node::Node;
 use outrider_core::pump::{Pump, Wake};
@@ -45,46 +44,47 @@ use outrider_core::trace::Traced;
 use outrider_hal::{Clock, Instant};
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-/// A node on this system.
+/// The pump of a node on Linux.
 pub type HostedPump<N> = Pump<'static, N, FileDevice, TcpNetwork, BootClock>;
 
-/// What the pump does after a turn, as its owner says.
+/// The owner's instruction to the pump after a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// Another turn at once: the owner has called into the node.
+    /// Run another turn at once: the owner has called into the node.
     Again,
-    /// It sleeps, if the node has nothing to do.
+    /// Sleep if the node is idle.
     Sleep,
-    /// The same, but until then at the latest.
+    /// Like `Sleep`, with a deadline.
     SleepUntil(Instant),
-    /// It ends. The node is not driven any more.
+    /// Stop driving the node.
     End,
 }
 
-/// Whom a node is driven for.
+/// The consumer of a node's output.
 pub trait Owner<N>: Send + 'static {
-    /// Looks at the node after a turn, and takes what it has for its owner. The node is locked: no
-    /// waiting, no locks that are ever held around a call into the node.
+    /// Inspects the node after a turn, and takes its output. The node is locked, so this must not
+    /// block, or take a lock that is ever held around a call into the node.
     fn collect(&mut self, now: Instant, node: &mut N) -> Next;
 
-    /// Passes on what was collected, with the node unlocked. The node waits meanwhile.
+    /// Passes on what was collected, with the node unlocked. The next turn waits for this to
+    /// return.
     fn deliver(&mut self);
 }
 
 struct Shared<N> {
-    /// Held only while waiting for `driven`, so that those who wait get it in turn: who has just
-    /// let go of the node finds this taken by the one who waits.
+    /// Held only while waiting for `driven`, to make that lock fair: a thread that has just
+    /// released the node queues here behind the current waiter.
     queue: Mutex<()>,
     driven: Mutex<Driven<N>>,
-    bell: Bell,
+    waker: Bell,
 }
 
 struct Driven<N> {
     pump: HostedPump<N>,
-    turns_by: TurnsBy,
+    next_turn: NextTurn,
     forwarder: Forwarder,
 }
 
@@ -95,42 +95,39 @@ impl<N: Node<'static> + Traced<'static>> Driven<N> {
     }
 }
 
-/// When the pump thread's next turn begins at the latest, if nothing wakes it. The order is that of
-/// time.
+/// The latest start of the pump thread's next turn, if nothing wakes it. Ordered by time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum TurnsBy {
-    /// It is on its way.
+enum NextTurn {
+    /// The turn is about to start.
     Now,
     At(Instant),
     Never,
 }
 
-impl From<Wake> for TurnsBy {
-    fn from(wake: Wake) -> TurnsBy {
+impl From<Wake> for NextTurn {
+    fn from(wake: Wake) -> NextTurn {
         match wake {
-            Wake::Now => TurnsBy::Now,
-            Wake::At(at) => TurnsBy::At(at),
-            Wake::Event => TurnsBy::Never,
+            Wake::Now => NextTurn::Now,
+            Wake::At(at) => NextTurn::At(at),
+            Wake::Event => NextTurn::Never,
         }
     }
 }
 
-/// Steps that a thread has the node make for one call. What takes more is the pump thread's, so
-/// that nobody who waits for an answer does long work for others first.
+/// Most steps that a caller runs for one call. The pump thread does the rest, so that a caller does
+/// not delay its own reply with long work for others.
 const STEPS: u32 = 4;
 
 impl<N> Shared<N> {
     fn lock(&self) -> MutexGuard<'_, Driven<N>> {
-        // Who panics in a call into the node leaves it as the node was: that is for tests only, the
-        // program aborts.
-        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        let driven = self.driven.lock().unwrap_or_else(PoisonError::into_inner);
+        let queue = locked(&self.queue);
+        let driven = locked(&self.driven);
         drop(queue);
         driven
     }
 }
 
-/// Calls into a node that a [`Runner`] drives, from any thread.
+/// A handle for calling into a [`Runner`]'s node from any thread.
 pub struct Handle<N>(Arc<Shared<N>>);
 
 impl<N> Clone for Handle<N> {
@@ -140,41 +137,43 @@ impl<N> Clone for Handle<N> {
 }
 
 impl<N: Node<'static> + Traced<'static>> Handle<N> {
-    /// Calls into the node, with the time, and sees to it that a turn follows. Short: the node
-    /// stands still meanwhile.
+    /// Calls `act` with the node and the current time, then wakes the pump thread. Keep `act`
+    /// short: the node is locked.
     pub fn with<R>(&self, act: impl FnOnce(&mut N, Instant) -> R) -> R {
         let mut driven = self.0.lock();
         let now = driven.pump.clock_mut().now();
         let result = act(driven.pump.node_mut(), now);
         driven.forward_trace();
         drop(driven);
-        self.0.bell.ring();
+        self.0.waker.ring();
         result
     }
 
-    /// Calls into the node, with the time, and has it do what that leads to: at once and in this
-    /// thread, unless that is much. `see` is shown the node after each step, to take what it has
-    /// for its owner.
-    pub fn work<R>(&self, act: impl FnOnce(&mut N, Instant) -> R, see: impl FnMut(&mut N)) -> R {
+    /// Calls `act` with the node and the current time, then steps the node a few times on this
+    /// thread. `collect` is called after each step, to take the node's output.
+    pub fn work<R>(
+        &self,
+        act: impl FnOnce(&mut N, Instant) -> R,
+        collect: impl FnMut(&mut N),
+    ) -> R {
         let mut driven = self.0.lock();
         let now = driven.pump.clock_mut().now();
         let result = act(driven.pump.node_mut(), now);
-        let wanted = TurnsBy::from(driven.pump.follow_up(STEPS, see));
+        let wanted = NextTurn::from(driven.pump.follow_up(STEPS, collect));
         driven.pump.device_mut().start();
         driven.forward_trace();
-        let rings = wanted < driven.turns_by;
-        driven.turns_by = driven.turns_by.min(wanted);
+        let wakes = wanted < driven.next_turn;
+        driven.next_turn = driven.next_turn.min(wanted);
         drop(driven);
-        if rings {
-            self.0.bell.ring();
+        if wakes {
+            self.0.waker.ring();
         }
         result
     }
 
-    /// Sees to it that a turn follows, for an owner that has something to say in
-    /// [`Owner::collect`].
+    /// Wakes the pump thread, so that [`Owner::collect`] runs.
     pub fn wake(&self) {
-        self.0.bell.ring();
+        self.0.waker.ring();
     }
 }
 
@@ -185,16 +184,16 @@ pub struct Runner<N> {
 }
 
 impl<N: Node<'static> + Traced<'static> + Send + 'static> Runner<N> {
-    /// Starts to drive a node. The bell is the one its device rings.
+    /// Starts the pump thread. `waker` must be the one that the node's device wakes.
     ///
     /// # Errors
     ///
-    /// If there is no thread to be had.
-    pub fn start(pump: HostedPump<N>, bell: Bell, owner: impl Owner<N>) -> io::Result<Runner<N>> {
-        let mut driven = Driven { pump, turns_by: TurnsBy::Now, forwarder: Forwarder::default() };
+    /// If the thread cannot be started.
+    pub fn start(pump: HostedPump<N>, waker: Bell, owner: impl Owner<N>) -> io::Result<Runner<N>> {
+        let mut driven = Driven { pump, next_turn: NextTurn::Now, forwarder: Forwarder::default() };
         driven.forward_trace();
         let driven = Mutex::new(driven);
-        let shared = Arc::new(Shared { queue: Mutex::new(()), driven, bell });
+        let shared = Arc::new(Shared { queue: Mutex::new(()), driven, waker });
         let handle = Handle(Arc::clone(&shared));
         let thread = std::thread::Builder::new()
             .name("node".to_owned())
@@ -202,17 +201,17 @@ impl<N: Node<'static> + Traced<'static> + Send + 'static> Runner<N> {
         Ok(Runner { handle, thread })
     }
 
-    /// To call into the node.
+    /// A handle for calling into the node.
     #[must_use]
     pub fn handle(&self) -> Handle<N> {
         self.handle.clone()
     }
 
-    /// Waits until the owner has ended it.
+    /// Waits until the owner has stopped the node.
     ///
     /// # Errors
     ///
-    /// When the system could not tell any more what has become ready.
+    /// If polling for readiness has failed.
     pub fn join(self) -> io::Result<()> {
         match self.thread.join() {
             Ok(result) => result,
@@ -221,49 +220,49 @@ impl<N: Node<'static> + Traced<'static> + Send + 'static> Runner<N> {
     }
 }
 
-/// What it takes to have a turn.
+/// The state that a thread needs to run a turn.
 struct Turns<N, O> {
     shared: Arc<Shared<N>>,
     owner: O,
-    /// The owner has said so.
+    /// The owner has returned [`Next::End`].
     ended: bool,
 }
 
 impl<N: Node<'static> + Traced<'static>, O: Owner<N>> Turns<N, O> {
-    /// Turns the pump, and says when it must be turned again.
-    fn turn(owner: &mut O, driven: &mut Driven<N>) -> Option<TurnsBy> {
-        let wake = TurnsBy::from(driven.pump.turn());
+    /// Runs one turn. Returns when the next is due, or `None` to stop.
+    fn turn(owner: &mut O, driven: &mut Driven<N>) -> Option<NextTurn> {
+        let wake = NextTurn::from(driven.pump.turn());
         let now = driven.pump.clock_mut().now();
         let next = owner.collect(now, driven.pump.node_mut());
         driven.forward_trace();
         match next {
             Next::End => None,
-            Next::Again => Some(TurnsBy::Now),
+            Next::Again => Some(NextTurn::Now),
             Next::Sleep => Some(wake),
-            Next::SleepUntil(until) => Some(wake.min(TurnsBy::At(until))),
+            Next::SleepUntil(until) => Some(wake.min(NextTurn::At(until))),
         }
     }
 
-    /// A turn of the pump thread; when its next one is, if there is one.
-    fn take(&mut self) -> io::Result<Option<TurnsBy>> {
+    /// Runs a turn on the pump thread. Returns when the next is due, or `None` to stop.
+    fn run_on_pump_thread(&mut self) -> io::Result<Option<NextTurn>> {
         if self.ended {
             return Ok(None);
         }
         let mut driven = self.shared.lock();
         driven.pump.network_mut().refresh()?;
-        let turns_by = Self::turn(&mut self.owner, &mut driven);
-        self.ended = turns_by.is_none();
-        let Some(turns_by) = turns_by else { return Ok(None) };
+        let next_turn = Self::turn(&mut self.owner, &mut driven);
+        self.ended = next_turn.is_none();
+        let Some(next_turn) = next_turn else { return Ok(None) };
         driven.pump.device_mut().start_and_await();
-        driven.turns_by = turns_by;
+        driven.next_turn = next_turn;
         drop(driven);
         self.owner.deliver();
-        Ok(Some(turns_by))
+        Ok(Some(next_turn))
     }
 
-    /// A few turns of another thread; whether the pump thread may sleep on.
-    fn stand_in(&mut self) -> bool {
-        for _ in 0..STAND_IN_TURNS {
+    /// Runs a few turns on a disk thread. Returns whether the pump thread can stay asleep.
+    fn run_inline(&mut self) -> bool {
+        for _ in 0..INLINE_TURNS {
             if self.ended {
                 break;
             }
@@ -272,10 +271,10 @@ impl<N: Node<'static> + Traced<'static>, O: Owner<N>> Turns<N, O> {
             self.ended = wanted.is_none();
             let Some(wanted) = wanted else { break };
             driven.pump.device_mut().start();
-            let is_in_time = driven.turns_by <= wanted;
+            let is_in_time = driven.next_turn <= wanted;
             drop(driven);
             self.owner.deliver();
-            if wanted != TurnsBy::Now {
+            if wanted != NextTurn::Now {
                 return is_in_time;
             }
         }
@@ -283,9 +282,9 @@ impl<N: Node<'static> + Traced<'static>, O: Owner<N>> Turns<N, O> {
     }
 }
 
-/// Turns that a thread of the device takes in a row: the node hears in a second one that its bytes
-/// were sent.
-const STAND_IN_TURNS: u32 = 2;
+/// Most consecutive turns on a disk thread. The second reports to the node that its bytes were
+/// sent.
+const INLINE_TURNS: u32 = 2;
 
 fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
     shared: &Arc<Shared<N>>,
@@ -293,29 +292,32 @@ fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
 ) -> io::Result<()> {
     let turns = Turns { shared: Arc::clone(shared), owner, ended: false };
     let turns = Arc::new(Mutex::new(Some(turns)));
-    let (lent, bell) = (Arc::clone(&turns), shared.bell.clone());
+    let (shared_turns, waker) = (Arc::clone(&turns), shared.waker.clone());
     let mut driven = shared.lock();
     driven.pump.device_mut().follow_with(move || {
-        if !lent.try_lock().is_ok_and(|mut turns| turns.as_mut().is_some_and(Turns::stand_in)) {
-            bell.ring();
+        if !shared_turns
+            .try_lock()
+            .is_ok_and(|mut turns| turns.as_mut().is_some_and(Turns::run_inline))
+        {
+            waker.ring();
         }
     });
     let sockets = driven.pump.network_mut().readiness();
     let ring = driven.pump.device_mut().readiness();
     drop(driven);
     let sources: Vec<_> = ring.iter().chain([&sockets]).map(AsFd::as_fd).collect();
-    let turns = || turns.lock().unwrap_or_else(PoisonError::into_inner);
+    let turns = || locked(&turns);
     let run = || loop {
-        let until = match turns().as_mut().map_or(Ok(None), Turns::take)? {
+        let until = match turns().as_mut().map_or(Ok(None), Turns::run_on_pump_thread)? {
             None => return Ok(()),
-            Some(TurnsBy::Now) => continue,
-            Some(TurnsBy::At(at)) => Some(at),
-            Some(TurnsBy::Never) => None,
+            Some(NextTurn::Now) => continue,
+            Some(NextTurn::At(at)) => Some(at),
+            Some(NextTurn::Never) => None,
         };
-        wait(&shared.bell, &sources, BootClock.now(), until)?;
+        wait(&shared.waker, &sources, BootClock.now(), until)?;
     };
     let result = run();
-    // The owner ends here, and the device's threads keep nothing of the node.
+    // Drop the owner here, and with it the disk threads' reference to the node.
     *turns() = None;
     result
 }
@@ -337,7 +339,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::time::Duration;
 
-    /// Wakes when it is told to, and reads a block when it is told to.
+    /// A node that sets a timer or reads a block on request.
     #[derive(Default)]
     struct Sleeper {
         wakes_at: Option<Instant>,
@@ -387,7 +389,7 @@ mod tests {
         }
     }
 
-    /// Counts turns, and ends it when it is told to.
+    /// An owner that counts turns, and stops the node on request.
     #[derive(Clone, Default)]
     struct Counting {
         turns: Arc<AtomicU32>,
@@ -403,29 +405,29 @@ mod tests {
         fn deliver(&mut self) {}
     }
 
-    fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+    fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
         for _ in 0..10_000 {
-            if is_so() {
+            if is_done() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        panic!("{what}: never");
+        panic!("timed out waiting for {what}");
     }
 
     #[test]
-    fn the_pump_thread_is_woken_for_an_earlier_deadline_and_not_for_every_call() {
+    fn pump_thread_is_woken_only_for_an_earlier_deadline() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
-        let bell = Bell::new().unwrap();
-        let device = FileDevice::open(file.path(), Access::ReadWrite, bell.clone()).unwrap();
+        let waker = Bell::new().unwrap();
+        let device = FileDevice::open(file.path(), Access::ReadWrite, waker.clone()).unwrap();
         let mut arena = Arena::new(region(1 << 16).unwrap()).unwrap();
         let (node, network) = (Sleeper::default(), TcpNetwork::new().unwrap());
         let limits = PumpLimits::DEFAULT;
         let pump = Pump::new(node, device, network, BootClock, limits, &mut arena);
         let pump: HostedPump<Sleeper> = pump.unwrap_or_else(|error| panic!("{error:?}"));
         let owner = Counting::default();
-        let runner = Runner::start(pump, bell, owner.clone()).unwrap();
+        let runner = Runner::start(pump, waker, owner.clone()).unwrap();
         let handle = runner.handle();
         let turns = || owner.turns.load(Ordering::SeqCst);
         let wakes_after = |time| {
@@ -441,8 +443,8 @@ mod tests {
             wakes_after(Duration::from_secs(later));
             std::thread::sleep(Duration::from_millis(1));
         }
-        // It looks at its deadline once in a second.
-        assert!(turns() < before + 10, "it was woken for later deadlines");
+        // The pump thread rechecks its deadline once a second.
+        assert!(turns() < before + 10, "the pump thread was woken for later deadlines");
 
         wakes_after(Duration::from_millis(20));
         eventually("the earlier deadline", || handle.work(|node, _| node.woke, |_| {}));

@@ -1,16 +1,14 @@
-//! Time for which a hypervisor has kept this machine from running.
+//! Detection of hypervisor pauses.
 //!
-//! In a guest that was paused all clocks of Linux have stood still, so that a lease that ran out
-//! meanwhile seems to last. What goes on is the hypervisor's own clock, which some show as a PTP
-//! device, and the real-time clock.
+//! All Linux clocks stop in a paused guest, so a lease that expired meanwhile still seems valid.
+//! Two clocks keep running: the hypervisor's, which some expose as a PTP device, and the real-time
+//! clock.
 //!
 //! # Invariants
 //!
-//! * What was missed is known within a quarter of a second of running again, and never forgotten.
-//! * A difference of less than two seconds is none: the real-time clock is read in whole seconds,
-//!   and either clock may be set a little.
-//!
-//! What this module deliberately doesn't know: who cares.
+//! * A pause is detected within 250 ms of resuming, and the total never decreases.
+//! * A difference below 2 s is ignored: the real-time clock has a resolution of one
+//!   second, and either clock may be adjusted slightly.
 
 use crate::sys::report::tell;
 use rustix::time::{ClockId, DynamicClockId, clock_gettime, clock_gettime_dynamic};
@@ -22,61 +20,60 @@ use std::time::Duration;
 use std::{io, thread};
 
 /// How often the clocks are compared.
-const LOOK: Duration = Duration::from_millis(250);
-/// The shortest pause that is noticed.
-const LEAST: Duration = Duration::from_secs(2);
-/// What hypervisors call their clocks.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest pause that is detected.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The `clock_name` of hypervisors' PTP devices.
 const HYPERVISORS: [&str; 2] = ["KVM virtual PTP", "hyperv"];
 
-static MISSED_NANOS: AtomicU64 = AtomicU64::new(0);
+static PAUSED_NANOS: AtomicU64 = AtomicU64::new(0);
 
-/// For how long this machine has been paused, since that is watched.
+/// The total time for which this machine has been paused since detection started.
 #[must_use]
 pub fn missed() -> Duration {
-    Duration::from_nanos(MISSED_NANOS.load(Ordering::Relaxed))
+    Duration::from_nanos(PAUSED_NANOS.load(Ordering::Relaxed))
 }
 
-/// Takes notice of pauses from now on. Whether that is possible, or nobody can pause this machine.
+/// Starts pause detection. Returns false in a virtual machine without a suitable clock.
 ///
 /// # Errors
 ///
-/// If there can't be a thread for it.
-fn watch() -> io::Result<bool> {
+/// If the thread cannot be started.
+fn spawn_detector() -> io::Result<bool> {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     if !info.split_whitespace().any(|flag| flag == "hypervisor") {
         return Ok(true);
     }
-    let Some(outside) = Outside::find(Path::new("/sys/class"), Path::new("/dev")) else {
+    let Some(host) = Outside::find(Path::new("/sys/class"), Path::new("/dev")) else {
         return Ok(false);
     };
     let compare = move || {
         let mut last = None;
         loop {
-            let inside = since_boot();
-            if let Some(outside) = outside.now() {
-                let missed =
-                    last.map_or(Duration::ZERO, |last| missed_since(last, inside, outside));
+            let guest = since_boot();
+            if let Some(host) = host.now() {
+                let missed = last.map_or(Duration::ZERO, |last| pause_since(last, guest, host));
                 let nanos = u64::try_from(missed.as_nanos()).unwrap_or(u64::MAX);
-                MISSED_NANOS.fetch_add(nanos, Ordering::Relaxed);
-                last = Some((inside, outside));
+                PAUSED_NANOS.fetch_add(nanos, Ordering::Relaxed);
+                last = Some((guest, host));
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     };
     thread::Builder::new().name("pause".into()).spawn(compare)?;
     Ok(true)
 }
 
-/// The same for a node's process, which says so where pauses can't be noticed.
+/// Starts pause detection, and logs a warning if it is unavailable.
 ///
 /// # Errors
 ///
-/// If there can't be a thread for it.
+/// If the thread cannot be started.
 pub fn watch_or_tell() -> io::Result<()> {
-    if !watch()? {
+    if !spawn_detector()? {
         tell(
-            "this virtual machine has no clock that goes on while it is paused (ptp_kvm, or a \
-             real-time clock): don't pause it while it uses a volume",
+            "this virtual machine has no clock that keeps running while it is paused (ptp_kvm, or a \
+             real-time clock); do not pause it while it uses a volume",
         );
     }
     Ok(())
@@ -87,22 +84,22 @@ fn since_boot() -> Duration {
     now.try_into().unwrap_or_default()
 }
 
-/// What the inner clock has missed since both were compared last.
-fn missed_since((inside, outside): (Duration, Duration), now: Duration, out: Duration) -> Duration {
-    let missed = out.saturating_sub(outside).saturating_sub(now.saturating_sub(inside));
-    if missed < LEAST { Duration::ZERO } else { missed }
+/// The time that the guest's clock has lost since the last comparison.
+fn pause_since((guest, host): (Duration, Duration), now: Duration, host_now: Duration) -> Duration {
+    let missed = host_now.saturating_sub(host).saturating_sub(now.saturating_sub(guest));
+    if missed < PAUSE_MIN { Duration::ZERO } else { missed }
 }
 
-/// A clock that goes on while this machine is paused.
+/// A clock that keeps running while this machine is paused.
 #[derive(Debug)]
 enum Outside {
     Hypervisor(File),
-    /// Its file that tells the seconds.
+    /// The sysfs file with its value in seconds.
     RealTime(PathBuf),
 }
 
 impl Outside {
-    /// The best there is, from what sysfs shows below `class`.
+    /// The best clock that sysfs shows under `class`.
     fn find(class: &Path, dev: &Path) -> Option<Outside> {
         let devices = fs::read_dir(class.join("ptp")).into_iter().flatten().flatten();
         for device in devices {
@@ -131,25 +128,25 @@ impl Outside {
 
 #[cfg(test)]
 mod tests {
-    use super::{Outside, missed_since};
+    use super::{Outside, pause_since};
     use std::fs;
     use std::time::Duration;
 
     #[test]
-    fn what_only_the_outer_clock_has_seen_is_missed() {
+    fn time_seen_only_by_host_clock_is_a_pause() {
         let ms = Duration::from_millis;
-        let missed = |inside, outside| missed_since((ms(500), ms(90_000)), ms(inside), ms(outside));
+        let missed = |guest, host| pause_since((ms(500), ms(90_000)), ms(guest), ms(host));
         assert_eq!(missed(750, 90_250), ms(0));
-        // A clock that shows whole seconds is off by one.
+        // A clock with a resolution of one second can be off by one.
         assert_eq!(missed(750, 91_000), ms(0));
         assert_eq!(missed(750, 150_250), ms(60_000));
-        // The inner clock has run on, and the outer one was set back.
+        // The guest's clock has advanced, and the host's was set back.
         assert_eq!(missed(90_000, 90_250), ms(0));
         assert_eq!(missed(750, 30_000), ms(0));
     }
 
     #[test]
-    fn the_real_time_clock_is_read_where_no_hypervisor_shows_its_own() {
+    fn rtc_is_the_fallback_without_hypervisor_clock() {
         let class = tempfile::tempdir().unwrap();
         let found = || Outside::find(class.path(), class.path());
         assert!(found().is_none());
@@ -157,7 +154,7 @@ mod tests {
         fs::create_dir_all(&clock).unwrap();
         fs::write(clock.join("since_epoch"), "1798113600\n").unwrap();
         assert_eq!(found().unwrap().now(), Some(Duration::from_secs(1_798_113_600)));
-        // A network card's clock is set by whom it likes.
+        // A network card's clock is not trusted: any PTP daemon can set it.
         let card = class.path().join("ptp/ptp0");
         fs::create_dir_all(&card).unwrap();
         fs::write(card.join("clock_name"), "ice\n").unwrap();

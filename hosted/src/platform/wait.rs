@@ -1,12 +1,12 @@
-//! The one place where the thread that drives a node sleeps: until a socket is ready, a read has
-//! ended, another thread rings, or a deadline comes.
+//! The pump thread's only sleep: until a socket is ready, a read completes, another thread wakes
+//! it, or a deadline passes.
 //!
 //! # Invariants
 //!
-//! * A ring is never lost: it stays until the sleeper has taken it, so work may be queued first and
-//!   the bell rung after.
-//! * After the host was suspended nobody sleeps on for longer than a second: the system doesn't
-//!   count that time, and deadlines do.
+//! * A wake-up is never lost. It stays pending until the sleeper consumes it, so a thread can queue
+//!   work first and wake the sleeper afterwards.
+//! * After a suspend, a sleep with a deadline lasts at most one more second. Deadlines count
+//!   suspended time, but poll(2) does not.
 
 use outrider_hal::Instant;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -16,23 +16,23 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Wakes the thread that drives a node, from any thread.
+/// An eventfd that wakes the pump thread from any thread.
 #[derive(Debug, Clone)]
 pub struct Bell(Arc<OwnedFd>);
 
 impl Bell {
-    /// A bell nobody has rung.
+    /// A waker with no pending wake-up.
     pub fn new() -> io::Result<Bell> {
         Ok(Bell(Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?)))
     }
 
-    /// Wakes the sleeper, now or when it next wants to sleep.
+    /// Ends the current sleep, or else the next one.
     pub fn ring(&self) {
-        // Full means that 2^64 - 2 rings are waiting: it will wake.
+        // A full counter means that 2^64 - 2 wake-ups are already pending.
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
     }
 
-    fn take(&self) {
+    fn clear(&self) {
         let mut count = [0; 8];
         let _ = rustix::io::read(&self.0, &mut count);
     }
@@ -44,27 +44,27 @@ impl AsFd for Bell {
     }
 }
 
-/// The longest sleep before a deadline is looked at again.
-const LOOK: Duration = Duration::from_secs(1);
+/// The longest sleep before a deadline is checked again.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Sleeps until one of `sources` can be read, the bell has rung, or it is `until` (never, if
-/// `None`). May wake earlier.
+/// Sleeps until one of `sources` is readable, `waker` is woken, or `until` passes (never, if
+/// `None`). May return early.
 pub fn wait(
-    bell: &Bell,
+    waker: &Bell,
     sources: &[BorrowedFd<'_>],
     now: Instant,
     until: Option<Instant>,
 ) -> io::Result<()> {
     let timeout = until.map(|until| {
-        let left = until.since(now).min(LOOK);
+        let left = until.since(now).min(SLEEP_MAX);
         Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: left.subsec_nanos().into() }
     });
     let mut fds: Vec<PollFd<'_>> =
         sources.iter().map(|source| PollFd::from_borrowed_fd(*source, PollFlags::IN)).collect();
-    fds.push(PollFd::new(bell, PollFlags::IN));
+    fds.push(PollFd::new(waker, PollFlags::IN));
     let result = poll(&mut fds, timeout.as_ref());
-    if fds.pop().is_some_and(|bell| !bell.revents().is_empty()) {
-        bell.take();
+    if fds.pop().is_some_and(|waker| !waker.revents().is_empty()) {
+        waker.clear();
     }
     match result {
         Ok(_) | Err(Errno::INTR) => Ok(()),

@@ -1,72 +1,72 @@
-//! Writes of file data that were answered before they are on the device.
+//! Write-behind: tracking of file data that was acknowledged before it reached the device.
 //!
-//! For whoever goes on with such an answer the device is one with a cache of its own: what it has
-//! taken may be lost until a flush has succeeded.
+//! To the core this looks like a device with a volatile cache: an acknowledged write can be lost
+//! until a flush has succeeded.
 //!
 //! # Invariants
 //!
-//! * Who transfers a block after such a write was taken comes after it: `is_before` says whether
-//!   there is one, `settle_block` waits for it.
-//! * A flush begins when every write that was taken before it has ended. It fails if one of them
-//!   has: so does the first flush after a write that fails later.
-//! * There are at most `WRITES_MAX` of them, with `BYTES_MAX`, and for a moment in each
-//!   `STRETCH` there is none, however many follow each other: some things wait for that.
-//!
-//! What this module deliberately doesn't know: who writes them.
+//! * A transfer is ordered after every pending write to its blocks that was accepted earlier.
+//!   `is_before` tests for one, and `settle_block` waits for it.
+//! * A flush starts when every write accepted before it has finished, and fails if one of them
+//!   failed. A write that fails later fails the next flush.
+//! * At most `WRITES_MAX` writes and `BYTES_MAX` bytes are pending. After `BUSY_MAX` without a gap,
+//!   no write is accepted until all have finished, because some operations wait until none is
+//!   pending.
 
+use crate::sync::{locked, unpoisoned};
 use outrider_core::client::op::{Place, Stretch};
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BlockNo, IoError};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Writes that may be behind.
+/// Most pending writes.
 const WRITES_MAX: usize = 256;
-/// Bytes that they may have.
+/// Most pending bytes.
 const BYTES_MAX: usize = 16 << 20;
-/// How long there may always be some.
-const STRETCH: Duration = Duration::from_millis(500);
+/// How long new writes are accepted while the pending set is never empty.
+const BUSY_MAX: Duration = Duration::from_millis(500);
 
-/// The place of a write among all that were taken.
+/// A write's position in the order of acceptance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Turn(u64);
 
 impl Turn {
-    /// Nothing is before it.
+    /// The position that no write precedes.
     pub(crate) const FIRST: Turn = Turn(0);
 }
 
 #[derive(Debug)]
 struct Write {
-    turn: Turn,
+    seq: Turn,
     extents: Vec<Extent>,
     bytes: usize,
 }
 
 #[derive(Debug, Default)]
 struct Writes {
-    turns: u64,
-    under_way: Vec<Write>,
+    seqs: u64,
+    pending: Vec<Write>,
     bytes: usize,
-    /// Since when there have always been some.
-    since: Option<Instant>,
-    /// One has failed since the last flush.
-    is_lost: bool,
-    /// Threads that wait for some.
-    waiting: usize,
-    /// Nobody waits for any more.
-    is_over: bool,
+    /// When `pending` was last empty.
+    busy_since: Option<Instant>,
+    /// A write has failed since the last flush.
+    has_failed: bool,
+    /// Threads that wait for a write.
+    waiters: usize,
+    /// The mount has shut down, so no thread waits any more.
+    is_abandoned: bool,
 }
 
-/// The writes of one mount.
+/// The pending writes of one mount.
 #[derive(Default)]
 pub struct Behind {
     writes: Mutex<Writes>,
     ended: Condvar,
     count: AtomicUsize,
-    hurry: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    wait_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl fmt::Debug for Behind {
@@ -75,69 +75,69 @@ impl fmt::Debug for Behind {
     }
 }
 
-/// The blocks that these stretches are in, if a device can have them.
-pub(crate) fn extents(stretches: &[Stretch]) -> Vec<Extent> {
-    let extent = |stretch: &Stretch| match stretch.place {
+/// The extents of these ranges, without holes and without extents whose end overflows.
+pub(crate) fn extents(ranges: &[Stretch]) -> Vec<Extent> {
+    let extent = |range: &Stretch| match range.place {
         Place::Hole => None,
-        Place::Blocks(first) | Place::Fresh(first) => Some(Extent::new(first, stretch.blocks())),
+        Place::Blocks(first) | Place::Fresh(first) => Some(Extent::new(first, range.blocks())),
     };
-    let extents = stretches.iter().filter_map(extent);
+    let extents = ranges.iter().filter_map(extent);
     extents.filter(|extent| extent.checked_end().is_some()).collect()
 }
 
-/// Whether they have a block in common.
+/// Whether the two lists have a block in common.
 pub(crate) fn meet(some: &[Extent], others: &[Extent]) -> bool {
-    let meets =
+    let overlaps =
         |one: &Extent, other: &Extent| one.contains(other.start()) || other.contains(one.start());
-    some.iter().any(|one| others.iter().any(|other| meets(one, other)))
+    some.iter().any(|one| others.iter().any(|other| overlaps(one, other)))
 }
 
 impl Behind {
     fn writes(&self) -> MutexGuard<'_, Writes> {
-        // A thread that panicked here holds no half-made state: each critical section is a few
-        // assignments.
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.writes)
     }
 
-    /// Who writes them wants this called before anybody waits for some.
-    pub(crate) fn hurry_with(&self, hurry: impl Fn() + Send + Sync + 'static) {
-        assert!(self.hurry.set(Box::new(hurry)).is_ok(), "they have one writer");
+    /// Sets the hook that is called before a thread waits for a write, so that the I/O workers stop
+    /// delaying it.
+    pub(crate) fn hurry_with(&self, wait_hook: impl Fn() + Send + Sync + 'static) {
+        assert!(self.wait_hook.set(Box::new(wait_hook)).is_ok(), "the wait hook is already set");
     }
 
-    /// Whether there are any.
+    /// Whether any write is pending.
     pub fn is_there(&self) -> bool {
         self.count.load(Ordering::SeqCst) > 0
     }
 
-    /// Takes a write, which has to be made and [ended](Self::end); none if there are enough.
+    /// Accepts a write, which the caller must execute and then [`end`](Self::end). `None` if a
+    /// limit is reached.
     pub(crate) fn begin(&self, extents: &[Extent], bytes: usize) -> Option<Turn> {
         let mut writes = self.writes();
-        let has_room = writes.under_way.len() < WRITES_MAX && writes.bytes + bytes <= BYTES_MAX;
-        let since = *writes.since.get_or_insert_with(Instant::now);
-        if !has_room || since.elapsed() > STRETCH {
+        let fits = writes.pending.len() < WRITES_MAX && writes.bytes + bytes <= BYTES_MAX;
+        let busy_since = *writes.busy_since.get_or_insert_with(Instant::now);
+        if !fits || busy_since.elapsed() > BUSY_MAX {
             return None;
         }
-        let turn = Turn(writes.turns);
-        writes.turns += 1;
+        let seq = Turn(writes.seqs);
+        writes.seqs += 1;
         writes.bytes += bytes;
-        writes.under_way.push(Write { turn, extents: extents.to_vec(), bytes });
-        self.count.store(writes.under_way.len(), Ordering::SeqCst);
-        Some(turn)
+        writes.pending.push(Write { seq, extents: extents.to_vec(), bytes });
+        self.count.store(writes.pending.len(), Ordering::SeqCst);
+        Some(seq)
     }
 
-    /// A write has ended. Says whether it was the last.
-    pub(crate) fn end(&self, turn: Turn, result: Result<(), IoError>) -> bool {
+    /// Records that a write has finished. Returns whether none is pending any more.
+    pub(crate) fn end(&self, seq: Turn, result: Result<(), IoError>) -> bool {
         let mut writes = self.writes();
-        if let Some(at) = writes.under_way.iter().position(|write| write.turn == turn) {
-            writes.bytes -= writes.under_way.swap_remove(at).bytes;
+        if let Some(at) = writes.pending.iter().position(|write| write.seq == seq) {
+            writes.bytes -= writes.pending.swap_remove(at).bytes;
         }
-        writes.is_lost |= result.is_err();
-        let is_last = writes.under_way.is_empty();
+        writes.has_failed |= result.is_err();
+        let is_last = writes.pending.is_empty();
         if is_last {
-            writes.since = None;
+            writes.busy_since = None;
         }
-        self.count.store(writes.under_way.len(), Ordering::SeqCst);
-        let is_awaited = writes.waiting > 0;
+        self.count.store(writes.pending.len(), Ordering::SeqCst);
+        let is_awaited = writes.waiters > 0;
         drop(writes);
         if is_awaited {
             self.ended.notify_all();
@@ -145,67 +145,67 @@ impl Behind {
         is_last
     }
 
-    /// The turn of whoever comes now and isn't behind.
-    pub(crate) fn turn(&self) -> Turn {
-        if self.is_there() { Turn(self.writes().turns) } else { Turn::FIRST }
+    /// The position of a synchronous transfer that is issued now.
+    pub(crate) fn next_seq(&self) -> Turn {
+        if self.is_there() { Turn(self.writes().seqs) } else { Turn::FIRST }
     }
 
-    /// Whether something is still to be written to one of these blocks that was taken before.
-    pub(crate) fn is_before(&self, turn: Turn, extents: &[Extent]) -> bool {
-        let is_before = |write: &Write| write.turn < turn && meet(&write.extents, extents);
-        self.is_there() && self.writes().under_way.iter().any(is_before)
+    /// Whether a write accepted before `seq` is pending on one of these blocks.
+    pub(crate) fn is_before(&self, seq: Turn, extents: &[Extent]) -> bool {
+        let is_before = |write: &Write| write.seq < seq && meet(&write.extents, extents);
+        self.is_there() && self.writes().pending.iter().any(is_before)
     }
 
     fn wait(&self, is_waited_for: impl Fn(&Write) -> bool) -> MutexGuard<'_, Writes> {
-        self.hurry.get().into_iter().for_each(|hurry| hurry());
+        self.wait_hook.get().into_iter().for_each(|wait_hook| wait_hook());
         let mut writes = self.writes();
-        writes.waiting += 1;
-        while !writes.is_over && writes.under_way.iter().any(&is_waited_for) {
-            writes = self.ended.wait(writes).unwrap_or_else(PoisonError::into_inner);
+        writes.waiters += 1;
+        while !writes.is_abandoned && writes.pending.iter().any(&is_waited_for) {
+            writes = unpoisoned(self.ended.wait(writes));
         }
-        writes.waiting -= 1;
+        writes.waiters -= 1;
         writes
     }
 
-    /// Whether something is still to be written to this block.
+    /// Whether a write to this block is pending.
     pub(crate) fn has_block(&self, blkno: BlockNo) -> bool {
-        self.is_before(self.turn(), &[Extent::new(blkno, 1)])
+        self.is_before(self.next_seq(), &[Extent::new(blkno, 1)])
     }
 
-    /// Waits until this block can be transferred.
+    /// Waits until no write to this block is pending.
     pub(crate) fn settle_block(&self, blkno: BlockNo) {
         if self.has_block(blkno) {
             drop(self.wait(|write| meet(&write.extents, &[Extent::new(blkno, 1)])));
         }
     }
 
-    /// Waits until the device can be flushed.
+    /// Waits for all writes accepted so far, so that the device can be flushed.
     ///
     /// # Errors
     ///
-    /// If something was lost.
+    /// If a write has failed since the last flush, or the mount has shut down.
     pub(crate) fn settle(&self) -> Result<(), IoError> {
-        self.settle_before(self.turn())
+        self.drain_before(self.next_seq())
     }
 
-    fn settle_before(&self, turn: Turn) -> Result<(), IoError> {
-        let mut writes = self.wait(|write| write.turn < turn);
-        match std::mem::take(&mut writes.is_lost) || writes.is_over {
+    fn drain_before(&self, seq: Turn) -> Result<(), IoError> {
+        let mut writes = self.wait(|write| write.seq < seq);
+        match std::mem::take(&mut writes.has_failed) || writes.is_abandoned {
             true => Err(IoError::Device),
             false => Ok(()),
         }
     }
 
-    /// Nobody waits any more: the mount has ended.
+    /// Ends all current and future waits, because the mount has shut down.
     pub(crate) fn abandon(&self) {
-        self.writes().is_over = true;
+        self.writes().is_abandoned = true;
         self.ended.notify_all();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BYTES_MAX, Behind, STRETCH, WRITES_MAX};
+    use super::{BUSY_MAX, BYTES_MAX, Behind, WRITES_MAX};
     use outrider_core::format::extent::Extent;
     use outrider_hal::{BlockNo, IoError};
     use std::sync::Arc;
@@ -216,16 +216,16 @@ mod tests {
     const SOON: Duration = Duration::from_millis(50);
     const LATE: Duration = Duration::from_secs(10);
 
-    /// Whether this ends before and after something else is done.
-    fn waits(act: impl FnOnce() + Send + 'static, ends: impl FnOnce()) {
-        let (say, hear) = channel();
+    /// Asserts that `act` blocks until `unblock` has run.
+    fn assert_blocks(act: impl FnOnce() + Send + 'static, unblock: impl FnOnce()) {
+        let (sender, receiver) = channel();
         thread::spawn(move || {
             act();
-            let _ = say.send(());
+            let _ = sender.send(());
         });
-        assert_eq!(hear.recv_timeout(SOON), Err(RecvTimeoutError::Timeout));
-        ends();
-        hear.recv_timeout(LATE).unwrap();
+        assert_eq!(receiver.recv_timeout(SOON), Err(RecvTimeoutError::Timeout));
+        unblock();
+        receiver.recv_timeout(LATE).unwrap();
     }
 
     fn extent(start: u64, blocks: u64) -> Extent {
@@ -233,58 +233,65 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_waits_for_what_was_taken_before_it_and_fails_with_it() {
-        let behind = Arc::new(Behind::default());
-        let first = behind.begin(&[extent(4, 2)], 1).unwrap();
-        let (flushes, turn) = (Arc::clone(&behind), behind.turn());
-        let later = behind.begin(&[extent(8, 1)], 1).unwrap();
-        waits(
-            move || assert_eq!(flushes.settle_before(turn), Err(IoError::Device)),
-            || assert!(!behind.end(first, Err(IoError::Device))),
+    fn flush_waits_for_earlier_writes_and_reports_their_failure() {
+        let write_behind = Arc::new(Behind::default());
+        let first = write_behind.begin(&[extent(4, 2)], 1).unwrap();
+        let (flushes, seq) = (Arc::clone(&write_behind), write_behind.next_seq());
+        let later = write_behind.begin(&[extent(8, 1)], 1).unwrap();
+        assert_blocks(
+            move || assert_eq!(flushes.drain_before(seq), Err(IoError::Device)),
+            || assert!(!write_behind.end(first, Err(IoError::Device))),
         );
-        assert!(behind.is_there());
-        assert!(behind.end(later, Ok(())));
-        assert_eq!(behind.settle(), Ok(()), "it is told once");
+        assert!(write_behind.is_there());
+        assert!(write_behind.end(later, Ok(())));
+        assert_eq!(write_behind.settle(), Ok(()), "a failure is reported once");
     }
 
     #[test]
-    fn who_wants_a_block_comes_after_it_was_written() {
-        let behind = Arc::new(Behind::default());
-        let turn = behind.begin(&[extent(4, 2), extent(9, 1)], 1).unwrap();
-        for (extent, meets) in [
+    fn transfer_waits_for_pending_write_to_its_block() {
+        let write_behind = Arc::new(Behind::default());
+        let seq = write_behind.begin(&[extent(4, 2), extent(9, 1)], 1).unwrap();
+        for (extent, overlaps) in [
             (extent(3, 1), false),
             (extent(5, 2), true),
             (extent(6, 3), false),
             (extent(0, 99), true),
         ] {
-            assert_eq!(behind.is_before(behind.turn(), &[extent]), meets, "{extent:?}");
-            assert!(!behind.is_before(turn, &[extent]), "nobody waits for himself");
+            assert_eq!(
+                write_behind.is_before(write_behind.next_seq(), &[extent]),
+                overlaps,
+                "{extent:?}"
+            );
+            assert!(!write_behind.is_before(seq, &[extent]), "a write does not wait for itself");
         }
-        behind.settle_block(BlockNo(6));
-        let reads = Arc::clone(&behind);
-        waits(move || reads.settle_block(BlockNo(9)), || assert!(behind.end(turn, Ok(()))));
+        write_behind.settle_block(BlockNo(6));
+        let reads = Arc::clone(&write_behind);
+        assert_blocks(
+            move || reads.settle_block(BlockNo(9)),
+            || assert!(write_behind.end(seq, Ok(()))),
+        );
     }
 
     #[test]
-    fn there_are_never_too_many_nor_always_some() {
-        let behind = Behind::default();
-        let first = behind.begin(&[], BYTES_MAX).unwrap();
-        assert_eq!(behind.begin(&[], 1), None);
-        behind.end(first, Ok(()));
-        let turns: Vec<_> = (0..WRITES_MAX).map(|_| behind.begin(&[], 1).unwrap()).collect();
-        assert_eq!(behind.begin(&[], 1), None);
-        turns[1..].iter().for_each(|turn| assert!(!behind.end(*turn, Ok(()))));
-        thread::sleep(STRETCH + SOON);
-        assert_eq!(behind.begin(&[], 1), None);
-        assert!(behind.end(turns[0], Ok(())));
-        assert!(behind.begin(&[], 1).is_some());
+    fn pending_writes_are_bounded_in_count_bytes_and_time() {
+        let write_behind = Behind::default();
+        let first = write_behind.begin(&[], BYTES_MAX).unwrap();
+        assert_eq!(write_behind.begin(&[], 1), None);
+        write_behind.end(first, Ok(()));
+        let seqs: Vec<_> = (0..WRITES_MAX).map(|_| write_behind.begin(&[], 1).unwrap()).collect();
+        assert_eq!(write_behind.begin(&[], 1), None);
+        seqs[1..].iter().for_each(|seq| assert!(!write_behind.end(*seq, Ok(()))));
+        thread::sleep(BUSY_MAX + SOON);
+        assert_eq!(write_behind.begin(&[], 1), None);
+        assert!(write_behind.end(seqs[0], Ok(())));
+        assert!(write_behind.begin(&[], 1).is_some());
     }
 
     #[test]
-    fn nobody_waits_for_a_mount_that_has_ended() {
-        let behind = Arc::new(Behind::default());
-        let _turn = behind.begin(&[extent(4, 2)], 1).unwrap();
-        let flushes = Arc::clone(&behind);
-        waits(move || assert!(flushes.settle().is_err()), || behind.abandon());
+    fn shutdown_fails_a_waiting_flush() {
+        let write_behind = Arc::new(Behind::default());
+        let _turn = write_behind.begin(&[extent(4, 2)], 1).unwrap();
+        let flushes = Arc::clone(&write_behind);
+        assert_blocks(move || assert!(flushes.settle().is_err()), || write_behind.abandon());
     }
 }

@@ -1,5 +1,5 @@
-//! The kernel's first request, by which both agree on the protocol. [`fuse`](crate::fuse) says why
-//! each flag is wanted.
+//! FUSE_INIT: negotiation of the protocol version and flags. [`fuse`](crate::fuse) gives the reason
+//! for each flag.
 
 use super::{Delivery, Device};
 use crate::fuse::buffer::BUFFER_BYTES;
@@ -9,21 +9,21 @@ use std::io::{self, IoSlice};
 use std::sync::atomic::Ordering;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Background requests (readahead, write-back) under way at a time. Beyond the second number the
-/// kernel holds back those it can. Beyond the first it would hold back all, though those under way
-/// may wait for a lock that waits for the others.
+/// Limits for background requests (readahead, write-back) in flight. Above `CONGESTION` the kernel
+/// defers those that it can. Above `BACKGROUND` it would defer all, although those in flight may
+/// wait for a lock that waits for the deferred ones.
 const BACKGROUND: u16 = u16::MAX;
 const CONGESTION: u16 = 384;
 
-/// The protocol this was written for.
+/// The protocol version implemented here.
 const MAJOR: u32 = 7;
 const MINOR: u32 = 41;
-/// That of Linux 6.16, which writes pages back themselves.
+/// The version of Linux 6.16, which writes pages back without copying them.
 const MINOR_WITHOUT_COPIES: u32 = 44;
 
-const OTHER_PROTOCOL: &str = "the kernel speaks another FUSE protocol than 7";
+const OTHER_PROTOCOL: &str = "the kernel does not use FUSE protocol version 7";
 
-/// What the kernel must offer: Linux 5.11.
+/// Required flags. Linux 5.11 has them all.
 const NEEDED: u64 = init::ATOMIC_O_TRUNC
     | init::BIG_WRITES
     | init::DONT_MASK
@@ -31,7 +31,7 @@ const NEEDED: u64 = init::ATOMIC_O_TRUNC
     | init::MAX_PAGES
     | init::HANDLE_KILLPRIV_V2;
 
-/// What is used if the kernel offers it.
+/// Flags that are used if the kernel offers them.
 pub(super) const WANTED: u64 = NEEDED
     | init::ASYNC_READ
     | init::ASYNC_DIO
@@ -44,10 +44,10 @@ pub(super) const WANTED: u64 = NEEDED
     | init::HAS_EXPIRE_ONLY
     | init::DIRECT_IO_ALLOW_MMAP;
 
-/// What is used besides if locks of files are the mount's, and not the kernel's own.
+/// Additional flags for cluster-wide file locks.
 pub(super) const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
 
-/// Agrees with the kernel on the protocol; the flags that both know.
+/// Reads and answers FUSE_INIT. Returns the negotiated flags.
 pub(super) fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
     let mut message = vec![0; 2 * BUFFER_BYTES];
     let len = loop {
@@ -59,31 +59,31 @@ pub(super) fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
     let unsupported = |what: &str| io::Error::new(io::ErrorKind::Unsupported, what.to_owned());
     let (header, body) = InHeader::read_from_prefix(&message[..len])
         .map_err(|_| unsupported("the kernel's first FUSE message is too short"))?;
-    let answer = match header.opcode {
-        opcode::INIT => agree(body, rustix::param::page_size(), wanted),
+    let reply = match header.opcode {
+        opcode::INIT => init_reply(body, rustix::param::page_size(), wanted),
         _ => Err(OTHER_PROTOCOL),
     };
-    let answer = answer.map_err(|what| {
+    let reply = reply.map_err(|what| {
         let _ = device.refuse(header.unique, Errno::PROTO);
         unsupported(what)
     })?;
     let copies =
         InitIn::read_from_prefix(body).is_ok_and(|(at, _)| at.minor < MINOR_WITHOUT_COPIES);
     device.writes_copies.store(copies, Ordering::Relaxed);
-    match device.write_answer(header.unique, 0, &[IoSlice::new(answer.as_bytes())]) {
-        Delivery::Done => Ok(u64::from(answer.flags) | u64::from(answer.flags2) << 32),
+    match device.write_answer(header.unique, 0, &[IoSlice::new(reply.as_bytes())]) {
+        Delivery::Done => Ok(u64::from(reply.flags) | u64::from(reply.flags2) << 32),
         Delivery::Gone => Err(unsupported("the kernel ended the connection")),
     }
 }
 
-/// What is answered to the kernel's offer, the body of its INIT, or why there is no agreement.
-fn agree(offer: &[u8], page_bytes: usize, wanted: u64) -> Result<InitOut, &'static str> {
+/// The reply to an INIT body, or the reason why the kernel is unsupported.
+fn init_reply(offer: &[u8], page_bytes: usize, wanted: u64) -> Result<InitOut, &'static str> {
     let (offer, rest) = InitIn::read_from_prefix(offer).map_err(|_| OTHER_PROTOCOL)?;
     if offer.major != MAJOR {
         return Err(OTHER_PROTOCOL);
     }
     let mut offered = u64::from(offer.flags);
-    // Kernels before Linux 5.17 know 32 flags, and send nothing behind them.
+    // Kernels before Linux 5.17 have 32 flags, and send no `flags2`.
     if offered & init::INIT_EXT != 0
         && let Ok((flags2, _)) = u32::read_from_prefix(rest)
     {
@@ -103,7 +103,7 @@ fn agree(offer: &[u8], page_bytes: usize, wanted: u64) -> Result<InitOut, &'stat
         congestion_threshold: CONGESTION,
         max_write: BUFFER_BYTES as u32,
         time_gran: 1,
-        // The only bound on a read. Not all pages have 4 KiB.
+        // The only limit on the size of a read. Pages can be larger than 4 KiB.
         max_pages: (BUFFER_BYTES / page_bytes) as u16,
         ..InitOut::default()
     })
@@ -111,18 +111,18 @@ fn agree(offer: &[u8], page_bytes: usize, wanted: u64) -> Result<InitOut, &'stat
 
 #[cfg(test)]
 mod tests {
-    use super::{InitOut, MAJOR, NEEDED, WANTED, agree, init};
+    use super::{InitOut, MAJOR, NEEDED, WANTED, init, init_reply};
     use zerocopy::IntoBytes;
 
-    /// What is answered to a kernel that sends these numbers behind the protocol's.
-    fn answer(numbers: &[u32], page_bytes: usize) -> Result<InitOut, &'static str> {
-        agree([&[MAJOR, 34][..], numbers].concat().as_bytes(), page_bytes, WANTED)
+    /// The reply to an INIT with these words after the version.
+    fn reply(numbers: &[u32], page_bytes: usize) -> Result<InitOut, &'static str> {
+        init_reply([&[MAJOR, 34][..], numbers].concat().as_bytes(), page_bytes, WANTED)
     }
 
     #[test]
-    fn a_kernel_is_answered_with_as_many_flags_as_it_knows() {
+    fn init_reply_has_only_offered_flags() {
         let (readahead, old) = (128 << 10, NEEDED as u32 | 1);
-        let agreed = answer(&[readahead, old], 4096).unwrap();
+        let agreed = reply(&[readahead, old], 4096).unwrap();
         assert_eq!((agreed.minor, agreed.max_readahead), (34, readahead));
         assert_eq!((agreed.flags, agreed.flags2), (old, 0), "Linux 5.11 to 5.16");
 
@@ -130,19 +130,19 @@ mod tests {
         let known = ((init::DIRECT_IO_ALLOW_MMAP | init::HAS_EXPIRE_ONLY) >> 32) as u32;
         let mut numbers = vec![readahead, new, u32::MAX];
         numbers.extend([0; 11]);
-        let agreed = answer(&numbers, 4096).unwrap();
+        let agreed = reply(&numbers, 4096).unwrap();
         assert_eq!((agreed.flags, agreed.flags2), (new, known), "Linux 5.17 and later");
         numbers[1] = old;
-        assert_eq!(answer(&numbers, 4096).unwrap().flags2, 0, "these are no flags");
+        assert_eq!(reply(&numbers, 4096).unwrap().flags2, 0, "flags2 is ignored without INIT_EXT");
 
-        assert!(answer(&[readahead, 1], 4096).is_err_and(|why| why.contains("too old")));
-        assert!(answer(&[readahead], 4096).is_err());
+        assert!(reply(&[readahead, 1], 4096).is_err_and(|why| why.contains("too old")));
+        assert!(reply(&[readahead], 4096).is_err());
     }
 
     #[test]
-    fn a_request_fits_into_a_buffer_whatever_a_page_is() {
+    fn largest_request_fits_a_buffer_for_any_page_size() {
         for page_bytes in [4 << 10, 16 << 10, 64 << 10] {
-            let agreed = answer(&[0, NEEDED as u32], page_bytes).unwrap();
+            let agreed = reply(&[0, NEEDED as u32], page_bytes).unwrap();
             assert_eq!(usize::from(agreed.max_pages) * page_bytes, 1 << 20);
         }
     }

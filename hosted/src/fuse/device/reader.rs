@@ -1,7 +1,5 @@
-//! A thread that reads requests when it has the [turn](crate::fuse::reader_token), and hands them to the
-//! file system.
-//!
-//! What this module deliberately doesn't know: what becomes of them.
+//! A reader thread: reads and decodes requests while it holds the
+//! [token](crate::fuse::reader_token), and passes them to the file system.
 
 use super::Device;
 use crate::fuse::Filesystem;
@@ -23,15 +21,15 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use zerocopy::FromBytes;
 
-/// Writes up to this size are copied from where they landed, so that many small ones that wait
-/// don't each hold a whole buffer.
+/// Writes up to this size are copied out of the receive buffer, so that small queued writes do not
+/// each hold a large buffer.
 const COPIED_BYTES_MAX: usize = 32 * 1024;
 
-/// One of the threads.
+/// The state of one reader thread.
 pub(super) struct Reader<F> {
     pub(super) device: Arc<Device>,
     pub(super) filesystem: Arc<F>,
-    /// Locks of files are the mount's.
+    /// File lock requests reach this mount.
     pub(super) has_locks: bool,
     pub(super) pool: Arc<Pool>,
     pub(super) landing: Buffer,
@@ -56,37 +54,38 @@ impl<F: Filesystem> Reader<F> {
             let read = readv(&device.fd, &mut parts);
             if let Ok(len) = read {
                 spinning.note_request();
-                let landed = len.saturating_sub(HEAD_BYTES);
-                self.on_bytes(&head[..len - landed], landed, &mut message);
+                let received = len.saturating_sub(HEAD_BYTES);
+                self.on_bytes(&head[..len - received], received, &mut message);
             }
             device.intake.end();
             match read {
-                // The request was interrupted before it was read, or this thread was.
+                // ENOENT: the request was interrupted before it was read. EINTR: this thread was.
                 Ok(_) | Err(Errno::NOENT | Errno::INTR) => {}
                 Err(Errno::AGAIN) if spinning.goes_on(Instant::now()) => std::hint::spin_loop(),
                 Err(Errno::AGAIN) => {
-                    // What is wrong with the device the next read says.
+                    // The next read reports any error of the device.
                     let _ = poll(&mut [PollFd::new(&device.fd, PollFlags::IN)], None);
                 }
                 Err(end) => break end,
             }
         };
-        // That is said of what was unmounted.
+        // ENODEV means a normal unmount.
         if end != Errno::NODEV {
             device.aborted.store(true, Ordering::Relaxed);
         }
     }
 
-    /// A request has come: its head, and so many bytes more. `message` is room to join them.
-    fn on_bytes(&mut self, head: &[u8], landed: usize, message: &mut Vec<u8>) {
+    /// Decodes a request from `head` and `received` more bytes in the receive buffer. `message` is
+    /// scratch space for joining the two.
+    fn on_bytes(&mut self, head: &[u8], received: usize, message: &mut Vec<u8>) {
         let Ok((mut header, body)) = InHeader::read_from_prefix(head) else { return };
         header.pid = visible_pid(&header);
         let decoded = if header.opcode == opcode::WRITE {
-            decode::decode(&header, body, landed)
+            decode::decode(&header, body, received)
         } else {
             message.clear();
             message.extend_from_slice(body);
-            message.extend_from_slice(&self.landing[..landed]);
+            message.extend_from_slice(&self.landing[..received]);
             decode::decode(&header, message, 0)
         };
         if self.device.relatime.as_ref().is_some_and(|atime| atime.is_access(&header, body)) {
@@ -97,19 +96,19 @@ impl<F: Filesystem> Reader<F> {
 
     fn on_message(&mut self, header: &InHeader, message: Message) {
         match message {
-            Message::Operation(op, memory, form) => {
-                let tells = self.device.has_locked.load(Ordering::Relaxed);
-                let form = if tells { form.closed_aloud() } else { form };
-                self.device.in_flight().insert(header.unique, form);
-                let lent = self.lend(memory);
-                self.hand_over(header, op, lent);
+            Message::Operation(op, memory, format) => {
+                let needs_flush = self.device.has_locked.load(Ordering::Relaxed);
+                let format = if needs_flush { format.closed_aloud() } else { format };
+                self.device.in_flight().insert(header.unique, format);
+                let lent = self.alloc_buffer(memory);
+                self.dispatch(header, op, lent);
             }
             Message::Close(ino, owner, op) => {
                 if self.has_locks {
                     self.filesystem.handle_close(ino, owner);
                 }
                 self.device.in_flight().insert(header.unique, Form::Plain);
-                self.hand_over(header, op, None);
+                self.dispatch(header, op, None);
             }
             Message::Lock(want, lock) => {
                 let ends_by_close = lock.file.family == Family::Ranges;
@@ -119,12 +118,13 @@ impl<F: Filesystem> Reader<F> {
             }
             Message::Forget(forgets) => {
                 for (ino, lookups) in forgets {
-                    self.hand_over(header, Op::Forget { ino, lookups }, None);
+                    self.dispatch(header, Op::Forget { ino, lookups }, None);
                 }
             }
             Message::Interrupt(unique) => {
                 if !self.filesystem.handle_interrupt(RequestId(unique)) {
-                    // Not heard of yet, or answered: the kernel knows which, and repeats it or not.
+                    // The request has not arrived or is complete. The kernel repeats the interrupt
+                    // in the first case.
                     let _ = self.device.refuse(header.unique, Errno::AGAIN);
                 }
             }
@@ -136,7 +136,7 @@ impl<F: Filesystem> Reader<F> {
         }
     }
 
-    fn lend(&mut self, memory: Memory) -> Option<Lent<Buffer>> {
+    fn alloc_buffer(&mut self, memory: Memory) -> Option<Lent<Buffer>> {
         match memory {
             Memory::None => None,
             Memory::Room(size) => Some(Lent { buf: Buffer::new(size), len: 0 }),
@@ -154,7 +154,7 @@ impl<F: Filesystem> Reader<F> {
         }
     }
 
-    fn hand_over(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
+    fn dispatch(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
         let now = wall_clock();
         let caller = identify(header, &op);
         let request = Request { caller, now, op, lent };

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 
-/// Takes the requests. Called by a reader thread, so it must not wait.
+/// The receiver of these requests. It runs on a reader thread, so it must not block.
 pub trait SuperblockHandler: Send + Sync + std::fmt::Debug {
     /// sync(2), syncfs(2) or a remount waits until all earlier changes are durable.
     fn handle_syncfs(&self, reply: PendingReply);

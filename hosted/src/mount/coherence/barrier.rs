@@ -175,7 +175,7 @@ impl Barrier {
         self.find(awaited)?.sent.entry.clone()
     }
 
-    /// The thread has gone on from this reply.
+    /// Records that the thread has applied this reply.
     pub(super) fn on_call_left(&mut self, awaited: Awaited) {
         if self.find(awaited).is_some() {
             self.mark_applied(awaited.thread);

@@ -1,39 +1,38 @@
-//! Writes that have failed, and truncations that nobody asks for because of them.
+//! Detection of the truncation that the kernel sends after a failed write.
 //!
-//! When an asynchronous write behind the end of a file fails, Linux cuts the file back to the size
-//! that it knows, which another host may have changed since: what was written and synced there
-//! would be gone. What arrives here looks like an ftruncate(2) by the same thread.
+//! When an asynchronous write past EOF fails, Linux truncates the file to its cached size. Another
+//! host may have extended the file since, and would lose synced data. The request looks like an
+//! ftruncate(2) by the writing thread.
 //!
 //! # Invariants
 //!
-//! * What a thread asks for by ftruncate(2) is done.
-//! * A file is never cut because a write failed: a write that fails has changed no size.
-//!
-//! What this module deliberately doesn't know: why a write failed.
+//! * A real ftruncate(2) is executed.
+//! * A failed write never truncates a file. It has not changed the size, so there is nothing to
+//!   undo.
 
 use crate::fuse::is_truncating;
+use crate::sync::locked;
 use outrider_core::client::op::{Handle, Op, SetAttr, WriteAt};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
-/// The threads of which a write through a handle has failed. One that follows clears nobody: it
-/// may be another part of the same.
+/// The handles and threads that have had a write fail. A later write does not clear the record: it
+/// may be another part of the same call.
 #[derive(Debug, Default)]
 pub(in crate::mount) struct FailedWrites(Mutex<BTreeSet<(Handle, u32)>>);
 
 impl FailedWrites {
     fn threads(&self) -> MutexGuard<'_, BTreeSet<(Handle, u32)>> {
-        // A thread that panicked here holds no half-made state: each change is one insertion or
-        // removal.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
-    /// A write of this thread has failed, which it has not heard yet.
+    /// Records a failed write, before its reply is sent.
     pub(in crate::mount) fn add(&self, handle: Handle, pid: u32) {
         self.threads().insert((handle, pid));
     }
 
-    /// Whether a request that comes is a truncation that nobody asks for.
+    /// Whether an incoming request is the kernel's truncation after a failed write. Must see every
+    /// request, so that a release drops the handle's records.
     pub(in crate::mount) fn explain(&self, pid: u32, op: &Op) -> bool {
         match op {
             Op::Setattr { handle: Some(handle), set, .. } if is_size_only(set) => {
@@ -48,7 +47,7 @@ impl FailedWrites {
     }
 }
 
-/// The open file that is written to, unless the kernel writes what it kept of a mapping.
+/// The handle of a write. `None` for other requests, and for write-back of a mapping.
 pub(in crate::mount) fn written_through(op: &Op) -> Option<Handle> {
     match op {
         Op::Write { handle, at: WriteAt::Offset(_) | WriteAt::End, .. } => Some(*handle),
@@ -67,14 +66,17 @@ mod tests {
     use outrider_core::format::Ino;
 
     #[test]
-    fn a_file_is_not_cut_whatever_comes_between_the_failure_and_that() {
+    fn rollback_is_detected_after_intervening_writes() {
         let (failed, ino, handle) = (FailedWrites::default(), Ino(2), Handle(3));
         let at = WriteAt::Offset(0);
         let part = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: false };
         let set = SetAttr { size: Some(0), ..SetAttr::default() };
-        let cut = Op::Setattr { ino, handle: Some(handle), set };
+        let truncate = Op::Setattr { ino, handle: Some(handle), set };
         failed.add(handle, 0);
         failed.add(handle, 1);
-        assert_eq!([&part, &cut, &cut].map(|op| failed.explain(0, op)), [false, true, false]);
+        assert_eq!(
+            [&part, &truncate, &truncate].map(|op| failed.explain(0, op)),
+            [false, true, false]
+        );
     }
 }

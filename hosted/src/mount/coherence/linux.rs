@@ -1,8 +1,9 @@
 //! The [`Kernel`] of a real mount.
 
-use super::{Kernel, Observed, PagePolicy, locked};
+use super::{Kernel, Observed, PagePolicy};
 use crate::fuse::{Notified, Notifier, Replies};
 use crate::mount::blocking_pool::BlockingPool;
+use crate::sync::locked;
 use crate::sys::calls::{has_exited, is_asleep, is_in_unrelated_call};
 use outrider_core::format::Ino;
 use outrider_hal::Instant;
@@ -92,7 +93,7 @@ impl Kernel for Linux {
                 Observed::Unknown
             };
             locked(&probed).remove(&thread);
-            // After a timeout the receiver is gone, and the barrier asks again.
+            // After a timeout the receiver is gone, and the barrier polls again.
             let _ = sender.send(observed);
         });
         receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(Observed::Unknown)

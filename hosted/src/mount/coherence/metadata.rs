@@ -17,7 +17,8 @@
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{Place, Records, Taken};
-use super::{Action, Kernel, Observed, Outcome, Work, locked};
+use super::{Action, Kernel, Observed, Outcome, Work};
+use crate::sync::locked;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
 use outrider_core::format::Ino;
@@ -222,7 +223,7 @@ impl Metadata {
     }
 
     /// Whether observing a reply's thread proves that it has applied the reply.
-    async fn has_gone_on(&self, kernel: &impl Kernel, reply: Awaited) -> bool {
+    async fn has_applied(&self, kernel: &impl Kernel, reply: Awaited) -> bool {
         let mark = locked(&self.0).barrier.sleep_mark(reply);
         match kernel.observe(reply.thread).await {
             Observed::LeftCall => true,
@@ -252,7 +253,7 @@ impl Metadata {
         loop {
             retain(&mut awaited);
             for reply in &awaited {
-                if self.has_gone_on(kernel, *reply).await {
+                if self.has_applied(kernel, *reply).await {
                     locked(&self.0).barrier.on_call_left(*reply);
                 }
             }

@@ -182,7 +182,7 @@ impl Pages {
         let file = self.files.get_mut(&ino)?;
         let access = file.handles.remove(&handle)?;
         file.counts(access).for_each(|count| *count -= 1);
-        self.tidy(ino);
+        self.remove_if_unused(ino);
         Some(access)
     }
 
@@ -250,7 +250,7 @@ impl Pages {
             }
         }
         let next = self.advance(ino);
-        self.tidy(ino);
+        self.remove_if_unused(ino);
         next
     }
 
@@ -263,10 +263,10 @@ impl Pages {
         self.begin(files, ALL, Some(Action::Invalidated(recall)))
     }
 
-    /// The lease has expired. Dirty pages cannot be written back now, so they stay unless it is
-    /// lost `for_good`.
-    pub(super) fn lose_lease(&mut self, for_good: bool) -> Option<Action> {
-        let files = self.cached.all(for_good);
+    /// The lease has expired. Dirty pages cannot be written back now, so they stay unless the loss
+    /// `is_permanent`.
+    pub(super) fn lose_lease(&mut self, is_permanent: bool) -> Option<Action> {
+        let files = self.cached.all(is_permanent);
         (!files.is_empty()).then(|| self.begin(files, ALL, None))
     }
 
@@ -284,8 +284,8 @@ impl Pages {
             Act::Reads => then.is_none(),
             Act::Writes => false,
         };
-        let asked = file.queue.iter().filter(waits).map(|entry| entry.range.clone());
-        attempt.ranges = without(range, asked.collect());
+        let blocked = file.queue.iter().filter(waits).map(|entry| entry.range.clone());
+        attempt.ranges = without(range, blocked.collect());
         Some(attempt)
     }
 
@@ -392,7 +392,7 @@ impl Pages {
         })
     }
 
-    fn tidy(&mut self, ino: Ino) {
+    fn remove_if_unused(&mut self, ino: Ino) {
         if self.files.get(&ino).is_some_and(|at| at.handles.is_empty() && at.queue.is_empty()) {
             self.files.remove(&ino);
         }

@@ -98,7 +98,7 @@ impl Records {
         self.entry_count = self.locks.values().map(|cached| cached.entries.len()).sum();
     }
 
-    /// The TTL, at most `ttl`, for which there is room to record this many more entries.
+    /// The TTL, at most `ttl`, that the table's capacity allows for `count` more entries.
     pub(super) fn limit_entry_ttl(&self, count: usize, ttl: Duration) -> Duration {
         match self.entry_count + count {
             total if total > ENTRIES_MAX => Duration::ZERO,

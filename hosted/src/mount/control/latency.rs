@@ -1,26 +1,24 @@
-//! How long requests take, counted in a few ranges.
+//! Histograms of request latency.
 //!
 //! # Invariants
 //!
-//! * Each request that was answered is in exactly one range.
-//!
-//! What this module deliberately doesn't know: what is asked.
+//! * Each completed request is counted in exactly one bucket.
 
 use std::array;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Ranges, the last of which has no end.
+/// Number of buckets.
 pub const RANGES: usize = 12;
 
-/// Where a range ends; the last has no end.
+/// The inclusive upper bound of a bucket. `None` for the last, which is unbounded.
 #[must_use]
-pub fn range_end(range: usize) -> Option<Duration> {
-    // From 16 microseconds to 17 seconds, each four times as long as the one before.
-    (range < RANGES - 1).then(|| Duration::from_micros(16 << (2 * range)))
+pub fn range_end(bucket: usize) -> Option<Duration> {
+    // From 16 microseconds to 17 seconds, in factors of four.
+    (bucket < RANGES - 1).then(|| Duration::from_micros(16 << (2 * bucket)))
 }
 
-/// Times that something took.
+/// A latency histogram.
 #[derive(Debug, Default)]
 pub(in crate::mount) struct Latency {
     counts: [AtomicU64; RANGES],
@@ -28,17 +26,17 @@ pub(in crate::mount) struct Latency {
 }
 
 impl Latency {
-    pub(in crate::mount) fn note(&self, took: Duration) {
-        let is_in = |range: &usize| range_end(*range).is_none_or(|end| took <= end);
-        let range = (0..RANGES).find(is_in).unwrap_or(RANGES - 1);
-        self.counts[range].fetch_add(1, Ordering::Relaxed);
-        let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.sum_ns.fetch_add(took, Ordering::Relaxed);
+    pub(in crate::mount) fn note(&self, elapsed: Duration) {
+        let is_in = |bucket: &usize| range_end(*bucket).is_none_or(|end| elapsed <= end);
+        let bucket = (0..RANGES).find(is_in).unwrap_or(RANGES - 1);
+        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
+        let elapsed = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        self.sum_ns.fetch_add(elapsed, Ordering::Relaxed);
     }
 
-    /// Their sum in nanoseconds, and how many were in each range.
+    /// The sum in nanoseconds, and the count of each bucket.
     pub(in crate::mount) fn read(&self) -> (u64, [u64; RANGES]) {
-        let counts = array::from_fn(|range| self.counts[range].load(Ordering::Relaxed));
+        let counts = array::from_fn(|bucket| self.counts[bucket].load(Ordering::Relaxed));
         (self.sum_ns.load(Ordering::Relaxed), counts)
     }
 }
@@ -49,10 +47,10 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn each_time_is_in_one_range() {
+    fn each_sample_falls_in_one_bucket() {
         let latency = Latency::default();
-        for took in [0, 16, 17, 64, 65, 16_777_216, 16_777_217, 1 << 40] {
-            latency.note(Duration::from_micros(took));
+        for elapsed in [0, 16, 17, 64, 65, 16_777_216, 16_777_217, 1 << 40] {
+            latency.note(Duration::from_micros(elapsed));
         }
         let (sum_ns, counts) = latency.read();
         let mut expected = [0; RANGES];

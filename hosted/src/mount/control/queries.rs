@@ -1,19 +1,19 @@
-//! Questions about inodes, as extended attributes: their names hold what is asked, their values are
-//! the answers that the core writes.
+//! Inode queries as extended attributes. The name encodes the query, and the core supplies the
+//! value.
 //!
-//! | name | question |
+//! | name | query |
 //! |---|---|
-//! | `outrider.walk.FEED.SEQ.INO.SEQ.INO` | what changed, between two positions of `meta_seq` or `data_seq` |
-//! | `outrider.path.INO.DIR.POS` | a path of an inode, from this link on |
-//! | `outrider.stat` | what more there is of the inode that has the attribute |
+//! | `outrider.walk.FEED.SEQ.INO.SEQ.INO` | the changes between two positions of `meta_seq` or `data_seq` |
+//! | `outrider.path.INO.DIR.POS` | a path of an inode, starting at this link |
+//! | `outrider.stat` | the extended status of the inode that it is read from |
 //!
-//! The first two may be asked of any inode of the mount; it is of no matter which.
+//! The first two can be read from any inode of the mount, with the same result.
 //!
 //! # Invariants
 //!
-//! * An attribute that tells of other inodes than the one it is read from (the feeds, paths and
-//!   lists of locks) is answered only to a caller with `CAP_DAC_READ_SEARCH` in the mount's user
-//!   namespace, or under the prefix [`TRUSTED`]. User ID 0 alone is not enough.
+//! * An attribute that reveals other inodes than the one it is read from (feeds, paths and lock
+//!   lists) needs `CAP_DAC_READ_SEARCH` in the mount's user namespace, or the prefix [`TRUSTED`].
+//!   User ID 0 alone is not enough.
 
 use super::status::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use crate::fuse::verdict;
@@ -26,15 +26,15 @@ use outrider_core::format::{Ino, Seq};
 
 const WALK: &str = "outrider.walk.";
 const PATH: &str = "outrider.path.";
-/// The attribute that holds what more there is of an inode.
+/// The attribute with an inode's extended status.
 pub const STAT_XATTR: &str = "outrider.stat";
 
 /// The prefix under which Linux itself demands `CAP_SYS_ADMIN`. It serves callers whose
 /// capabilities the mount cannot see.
 pub const TRUSTED: &str = "trusted.";
 
-/// Checks a request for an attribute that tells of other inodes. One that is allowed goes on as
-/// root's, without the prefix [`TRUSTED`]. Other requests are left alone.
+/// Authorizes a request for an attribute that reveals other inodes. An allowed request continues as
+/// root's, without the prefix [`TRUSTED`]. Other requests are unchanged.
 pub(in crate::mount) fn authorize<B>(request: &mut Request<B>) -> Result<(), OpError> {
     let Op::Getxattr { name, .. } = &mut request.op else { return Ok(()) };
     let trusted = name.bytes().strip_prefix(TRUSTED.as_bytes());
@@ -54,7 +54,7 @@ pub(in crate::mount) fn authorize<B>(request: &mut Request<B>) -> Result<(), OpE
     Ok(())
 }
 
-/// What a feed is called.
+/// The name of a feed.
 #[must_use]
 pub fn feed_name(feed: Feed) -> &'static str {
     match feed {
@@ -63,20 +63,20 @@ pub fn feed_name(feed: Feed) -> &'static str {
     }
 }
 
-/// The attribute that holds a part of a feed.
+/// The attribute for a range of a feed.
 #[must_use]
 pub fn walk_xattr(feed: Feed, first: Position, last: Position) -> String {
     let feed = feed_name(feed);
     format!("{WALK}{feed}.{}.{}.{}.{}", first.seq.0, first.ino.0, last.seq.0, last.ino.0)
 }
 
-/// The attribute that holds a path.
+/// The attribute for a path of an inode.
 #[must_use]
 pub fn path_xattr(ino: Ino, from: Link) -> String {
     format!("{PATH}{}.{}.{}", ino.0, from.dir.0, from.pos)
 }
 
-/// What is asked with an operation, if it is a question.
+/// The query that an operation encodes, if any.
 pub(in crate::mount) fn parse(op: &Op) -> Option<Query> {
     let Op::Getxattr { ino, name } = op else { return None };
     let name = std::str::from_utf8(name.bytes()).ok()?;
@@ -106,21 +106,21 @@ mod tests {
     use outrider_core::client::op::Caller;
     use outrider_core::format::item::Time;
 
-    fn asked(name: &str) -> Option<Query> {
+    fn parsed(name: &str) -> Option<Query> {
         let name = XattrNameBuf::parse(name.as_bytes()).expect("a name");
         parse(&Op::Getxattr { ino: Ino(9), name })
     }
 
     #[test]
-    fn a_question_is_what_its_name_says() {
+    fn query_names_round_trip() {
         let (first, last) = (Position { seq: Seq(3), ino: Ino(4) }, Position::LAST);
         for feed in [Feed::Meta, Feed::Data] {
             let name = walk_xattr(feed, first, last);
-            assert_eq!(asked(&name), Some(Query::Walk { feed, first, last }), "{name}");
+            assert_eq!(parsed(&name), Some(Query::Walk { feed, first, last }), "{name}");
         }
         let from = Link { dir: Ino(5), pos: u64::MAX };
-        assert_eq!(asked(&path_xattr(Ino(7), from)), Some(Query::Path { ino: Ino(7), from }));
-        assert_eq!(asked(STAT_XATTR), Some(Query::Stat { ino: Ino(9) }));
+        assert_eq!(parsed(&path_xattr(Ino(7), from)), Some(Query::Path { ino: Ino(7), from }));
+        assert_eq!(parsed(STAT_XATTR), Some(Query::Stat { ino: Ino(9) }));
     }
 
     #[test]
@@ -136,17 +136,17 @@ mod tests {
         for name in [&path, &walk, "system.outrider.locks.0", "outrider.file_locks.0"] {
             assert_eq!(authorized(name), Err(OpError::NotPermitted), "{name}");
         }
-        assert_eq!(authorized(&format!("{TRUSTED}{path}")), Ok(asked(&path)));
-        assert_eq!(authorized(STAT_XATTR), Ok(asked(STAT_XATTR)));
+        assert_eq!(authorized(&format!("{TRUSTED}{path}")), Ok(parsed(&path)));
+        assert_eq!(authorized(STAT_XATTR), Ok(parsed(STAT_XATTR)));
     }
 
     #[test]
-    fn other_names_are_no_questions() {
+    fn malformed_names_are_not_queries() {
         let walk = "outrider.walk.meta_seq.1.2.3";
         for name in [walk, "outrider.walk.orphan.1.2.3.4", "outrider.path.1.2.x", "user.stat"] {
-            assert_eq!(asked(name), None, "{name}");
+            assert_eq!(parsed(name), None, "{name}");
         }
-        assert_eq!(asked("outrider.walk.meta_seq.1.2.3.4.5"), None);
-        assert_eq!(asked("outrider.path.1.2.18446744073709551616"), None);
+        assert_eq!(parsed("outrider.walk.meta_seq.1.2.3.4.5"), None);
+        assert_eq!(parsed("outrider.path.1.2.18446744073709551616"), None);
     }
 }

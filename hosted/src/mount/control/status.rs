@@ -1,6 +1,4 @@
-//! What a mount tells of itself, as extended attributes of its root.
-//!
-//! What this module deliberately doesn't know: who reads it, and when.
+//! The status attributes of a mount's root: their names, formats and counters.
 
 use super::latency::Latency;
 use outrider_core::client::mount::{Counters, MountState};
@@ -14,46 +12,43 @@ use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// The attribute that holds counters: lines of a name, a blank and a number; only for user 0.
+/// Counters, as lines of `NAME VALUE`. Root only.
 pub const COUNTERS_XATTR: &str = "outrider.counters";
-/// The attribute that holds how long requests took: lines of an operation, the sum in nanoseconds
-/// and how many were in each [range](crate::mount::range_end); only for user 0.
+/// Request latencies, as lines of an operation, the sum in nanoseconds, and the count of each
+/// [bucket](crate::mount::range_end). Root only.
 pub const LATENCIES_XATTR: &str = "outrider.latencies";
-/// The attribute that holds the process of the mount, which ends when the mount has left the
-/// volume.
+/// The id of the mount's process, which exits when the client has left the volume.
 pub const PID_XATTR: &str = "outrider.pid";
 
-/// The attribute that says whether the mount is one of a snapshot, without a server: 1 or 0.
+/// 1 for a snapshot mount, which has no server; otherwise 0.
 pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";
-/// The attribute that says whether the mount's process refuses every change: 1 or 0.
+/// 1 if the mount's process rejects all changes; otherwise 0.
 pub const READ_ONLY_XATTR: &str = "outrider.read_only";
 
-/// The attribute that says which volume it is and how far it has come: lines of a name, a blank and
-/// a value; only for user 0.
+/// The volume's identity and commit progress, as lines of `NAME VALUE`. Root only.
 pub const STATFS_XATTR: &str = "outrider.statfs";
-/// The attribute that lists locks, with the number of those to skip behind it: lines of kind,
-/// number, mode, the mode asked for, the mode that a revoke leaves, operations that read, that
-/// write and that only write, and those that wait; only for user 0.
+/// Prefix of the list of cluster locks; the number of locks to skip follows it. Each line has the
+/// kind, number, held mode, requested mode, mode left by a revoke, the counts of reading, writing
+/// and write-only operations, and the count of waiters. Root only.
 pub const LOCKS_XATTR: &str = "outrider.locks.";
-/// The attribute that lists the locks of files that programs of this host hold, with the number of
-/// those to skip behind it: lines of inode, call, kind, first byte, last byte or `-` for all that
-/// follow, and process; only for user 0.
+/// Prefix of the list of this host's file locks; the number of locks to skip follows it. Each line
+/// has the inode, system call, kind, first byte, last byte (`-` for EOF) and process. Root only.
 pub const FILE_LOCKS_XATTR: &str = "outrider.file_locks.";
-/// Bytes of the longest attribute that the kernel takes.
+/// The kernel's limit for an attribute value.
 const BYTES_MAX: usize = 65536;
 
-/// What a mount knows of its volume.
+/// A mount's view of its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Facts {
-    /// Which volume it is.
+    /// The volume's id.
     pub fsid: u64,
-    /// Its number among the clients, once it has one.
+    /// The client id, once assigned.
     pub client: Option<ClientId>,
-    /// No change that is still to become durable bears this number, or an earlier one.
+    /// Every change that is not yet durable has a higher sequence number.
     pub stable: Seq,
-    /// The newest root it has heard of.
+    /// The newest commit that the mount knows of.
     pub root: CommitNo,
-    /// It refuses every change.
+    /// The mount rejects all changes.
     pub read_only: bool,
 }
 
@@ -68,7 +63,7 @@ impl Facts {
 }
 
 /// As many lines as fit into an attribute.
-fn fitting(lines: impl Iterator<Item = String>) -> String {
+fn join_fitting(lines: impl Iterator<Item = String>) -> String {
     let mut text = String::new();
     for line in lines {
         if text.len() + line.len() > BYTES_MAX {
@@ -81,7 +76,7 @@ fn fitting(lines: impl Iterator<Item = String>) -> String {
 
 /// The text of [`FILE_LOCKS_XATTR`].
 pub(in crate::mount) fn report_file_locks(locks: &[FileLock], skip: usize) -> String {
-    fitting(locks.iter().skip(skip).map(|lock| {
+    join_fitting(locks.iter().skip(skip).map(|lock| {
         let (ino, pid, first) = (lock.file.ino.0, lock.pid, lock.span.first);
         let call = match lock.file.family {
             Family::Whole => "flock",
@@ -92,7 +87,7 @@ pub(in crate::mount) fn report_file_locks(locks: &[FileLock], skip: usize) -> St
             Kind::Exclusive => "exclusive",
         };
         match lock.span.last {
-            // What fcntl(2) can't count beyond is the end, wherever that is.
+            // fcntl(2) uses the largest offset to mean EOF.
             last if last >= i64::MAX as u64 => format!("{ino} {call} {kind} {first} - {pid}\n"),
             last => format!("{ino} {call} {kind} {first} {last} {pid}\n"),
         }
@@ -101,7 +96,7 @@ pub(in crate::mount) fn report_file_locks(locks: &[FileLock], skip: usize) -> St
 
 /// The text of [`LOCKS_XATTR`].
 pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
-    fitting(locks.iter().skip(skip).map(|lock| {
+    join_fitting(locks.iter().skip(skip).map(|lock| {
         let (kind, number) = match lock.name.scope() {
             Scope::Group(ino) => ("inodes", ino.0),
             Scope::Index(IndexKind::MetaSeq, number) => ("meta_seq", number),
@@ -110,10 +105,12 @@ pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
             Scope::Private(client) => ("private", client.0),
             Scope::Rename => ("rename", 0),
         };
-        let (mode, asked) = (mode_name(lock.mode), mode_name(lock.asked));
+        let (mode, requested) = (mode_name(lock.mode), mode_name(lock.asked));
         let revoke = lock.revoke.map_or("-", mode_name);
         let ([read, write, write_only], waiters) = (lock.users, lock.waiters);
-        format!("{kind} {number} {mode} {asked} {revoke} {read} {write} {write_only} {waiters}\n")
+        format!(
+            "{kind} {number} {mode} {requested} {revoke} {read} {write} {write_only} {waiters}\n"
+        )
     }))
 }
 
@@ -126,7 +123,7 @@ const fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// What operations are called, in the order of [`index`]; last what is asked of file locks.
+/// Operation names, in the order of [`index`]. The last is for file lock requests.
 const NAMES: [&str; 34] = [
     "lookup",
     "forget",
@@ -202,21 +199,21 @@ const fn index(op: &Op) -> usize {
     }
 }
 
-/// As what a request is counted, and when it has come.
+/// A request's counter index and arrival time.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::mount) struct Counted {
     index: usize,
-    came: Instant,
+    arrived: Instant,
 }
 
-/// How many locks of files the programs of a mount hold, and how many they wait for.
+/// The numbers of file locks that a mount's programs hold and wait for.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::mount) struct Locking {
     pub(in crate::mount) held: usize,
     pub(in crate::mount) awaited: usize,
 }
 
-/// What the kernel has asked for.
+/// Request counters and latencies.
 #[derive(Debug)]
 pub(in crate::mount) struct Tally {
     asked: [AtomicU64; NAMES.len()],
@@ -237,31 +234,31 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// A request has come.
+    /// Counts a request.
     pub(in crate::mount) fn note_request(&self, op: &Op) -> Counted {
         self.note(index(op))
     }
 
-    /// One about a lock of a file has come.
+    /// Counts a file lock request.
     pub(in crate::mount) fn note_lock(&self) -> Counted {
         self.note(NAMES.len() - 1)
     }
 
     fn note(&self, index: usize) -> Counted {
         self.asked[index].fetch_add(1, Ordering::Relaxed);
-        Counted { index, came: Instant::now() }
+        Counted { index, arrived: Instant::now() }
     }
 
-    /// It is answered.
+    /// Records a request's latency.
     pub(in crate::mount) fn note_answer(&self, counted: &Counted) {
-        self.took[counted.index].note(counted.came.elapsed());
+        self.took[counted.index].note(counted.arrived.elapsed());
     }
 
     pub(in crate::mount) fn note_transfer(&self) {
         self.transfers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A request found the core or the memory taken.
+    /// Counts a request that had to wait for a slot in the core.
     pub(in crate::mount) fn note_queued(&self) {
         self.queued.fetch_add(1, Ordering::Relaxed);
     }
@@ -273,7 +270,8 @@ impl Tally {
             let (sum_ns, counts) = took.read();
             if counts.iter().any(|count| *count > 0) {
                 let counts = counts.map(|count| count.to_string()).join(" ");
-                writeln!(text, "{name} {sum_ns} {counts}").expect("a string takes all");
+                writeln!(text, "{name} {sum_ns} {counts}")
+                    .expect("writing to a String cannot fail");
             }
         }
         text
@@ -288,10 +286,10 @@ impl Tally {
     ) -> String {
         let mut text = format!("state.{} 1\n", name(state));
         let mut line = |group: &str, name: &str, value: u64| {
-            writeln!(text, "{group}.{name} {value}").expect("a string takes all");
+            writeln!(text, "{group}.{name} {value}").expect("writing to a String cannot fail");
         };
-        for (name, asked) in NAMES.iter().zip(&self.asked) {
-            line("fuse", name, asked.load(Ordering::Relaxed));
+        for (name, count) in NAMES.iter().zip(&self.asked) {
+            line("fuse", name, count.load(Ordering::Relaxed));
         }
         line("file_locks", "held", locks.held as u64);
         line("file_locks", "awaited", locks.awaited as u64);
@@ -365,7 +363,7 @@ impl Tally {
     }
 }
 
-/// What a state is called in reports.
+/// The name of a state in reports.
 pub(in crate::mount) const fn name(state: MountState) -> &'static str {
     match state {
         MountState::Joining => "joining",

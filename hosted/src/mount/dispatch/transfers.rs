@@ -65,7 +65,7 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Without a lease no transfer begins, and the core ends no request that has asked for one. So
     /// those of requests that were given up fail.
     pub(super) fn withdraw_transfers(&self) {
-        if self.movers.leave().holds() {
+        if self.movers.deadline().holds() {
             return;
         }
         let pending = locked(&self.pending);

@@ -1,56 +1,56 @@
-//! Blocks that were read before anybody asked for them, in *tracks* of neighbours.
+//! The readahead cache: device blocks, in aligned *chunks*.
 //!
 //! # Invariants
 //!
-//! * A track is read without regard to whose blocks it has. It serves a read if its
-//!   [epoch](outrider_core::lock::client::epochs) says that nobody else has changed that file.
-//! * A block is struck out when a write of this host to it has ended, also in a track that is still
-//!   being read. Whoever reads that block comes after the write anyway.
-//! * A track is waited for only while some thread reads it. One that could not be read serves
-//!   nothing, and is nobody's error.
-//! * The memory is bought at start.
-//!
-//! What this module deliberately doesn't know: which tracks are worth it, and the device.
+//! * A chunk is read regardless of which files own its blocks. It serves a read only if its
+//!   [epoch](outrider_core::lock::client::epochs) shows that no other client has changed that file
+//!   since.
+//! * A block is invalidated when a local write to it finishes, even in a chunk that is still being
+//!   read. Any read of that block is ordered after the write.
+//! * A thread waits for a chunk only while another is reading it. A chunk whose read failed serves
+//!   nothing, and its error is not reported.
+//! * All memory is allocated at startup.
 
-use crate::mount::buffers::{Piece, pieces};
+use crate::mount::buffers::{Piece, alloc_static};
+use crate::sync::{locked, unpoisoned};
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::io::{self, IoSliceMut};
 use std::ops::Range;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 
-/// Blocks of a track, which begins at a multiple of them.
+/// Blocks per chunk. A chunk starts at a multiple of this.
 pub(in crate::mount) const TRACK: u64 = u32::BITS as u64;
-/// 8 MiB.
+/// Chunks in the cache: 8 MiB.
 pub(in crate::mount) const TRACKS: usize = 64;
 
 #[derive(Debug)]
-struct Track {
+struct Chunk {
     number: u64,
     epoch: Epoch,
-    /// A bit for each block that is not struck out.
-    good: u32,
-    /// Who reads the track has them meanwhile.
+    /// A bit for each valid block.
+    valid: u32,
+    /// The data. `None` while a thread is reading into it.
     bytes: Option<Piece>,
-    /// Which of all readings has brought it.
+    /// The sequence number of the fetch that loaded it.
     age: u64,
 }
 
-impl Track {
+impl Chunk {
     fn serves(&self, number: u64, blocks: u32, since: Epoch) -> bool {
-        self.number == number && self.good & blocks == blocks && self.epoch >= since
+        self.number == number && self.valid & blocks == blocks && self.epoch >= since
     }
 }
 
-/// The tracks of one mount.
+/// The readahead cache of one mount.
 #[derive(Debug)]
 pub(in crate::mount) struct Ahead {
-    tracks: Mutex<Vec<Track>>,
+    chunks: Mutex<Vec<Chunk>>,
     arrived: Condvar,
 }
 
-/// Some blocks, track by track: its number, and their bits.
-fn by_track(first: BlockNo, bytes: usize) -> impl Iterator<Item = (u64, u32)> {
+/// Splits a block range into chunks: the number of each, and a mask of its blocks.
+fn by_chunk(first: BlockNo, bytes: usize) -> impl Iterator<Item = (u64, u32)> {
     let end = first.0 + bytes.div_ceil(BLOCK_BYTES) as u64;
     (first.0 / TRACK..end.div_ceil(TRACK)).map(move |number| {
         let below = |block: u64| (1u64 << block.saturating_sub(number * TRACK).min(TRACK)) - 1;
@@ -60,79 +60,79 @@ fn by_track(first: BlockNo, bytes: usize) -> impl Iterator<Item = (u64, u32)> {
 
 impl Ahead {
     pub(in crate::mount) fn new() -> io::Result<Ahead> {
-        let track = |at| Track { number: 0, epoch: Epoch(0), good: 0, bytes: Some(at), age: 0 };
-        let tracks = pieces(TRACK as usize * BLOCK_BYTES, TRACKS)?.into_iter().map(track).collect();
-        Ok(Ahead { tracks: Mutex::new(tracks), arrived: Condvar::new() })
+        let chunk = |at| Chunk { number: 0, epoch: Epoch(0), valid: 0, bytes: Some(at), age: 0 };
+        let chunks =
+            alloc_static(TRACK as usize * BLOCK_BYTES, TRACKS)?.into_iter().map(chunk).collect();
+        Ok(Ahead { chunks: Mutex::new(chunks), arrived: Condvar::new() })
     }
 
-    fn tracks(&self) -> MutexGuard<'_, Vec<Track>> {
-        // The program aborts when a thread panics.
-        self.tracks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn chunks(&self) -> MutexGuard<'_, Vec<Chunk>> {
+        locked(&self.chunks)
     }
 
-    /// Has these tracks read, from the first that isn't there, in place of the oldest. `read` says
-    /// whether it has filled all parts.
+    /// Loads these chunks, starting at the first that is not cached, and evicts the oldest. `read`
+    /// returns whether it has filled all buffers.
     pub(in crate::mount) fn fetch(
         &self,
         numbers: Range<u64>,
         epochs: Epochs,
         read: impl FnOnce(BlockNo, &mut [IoSliceMut<'_>]) -> bool,
     ) {
-        let mut tracks = self.tracks();
-        let is_there = |at: &u64| tracks.iter().any(|it| it.serves(*at, u32::MAX, epochs.since));
-        let Some(first) = numbers.clone().find(|number| !is_there(number)) else { return };
-        let age = 1 + tracks.iter().map(|track| track.age).max().unwrap_or(0);
+        let mut chunks = self.chunks();
+        let is_cached = |at: &u64| chunks.iter().any(|it| it.serves(*at, u32::MAX, epochs.since));
+        let Some(first) = numbers.clone().find(|number| !is_cached(number)) else { return };
+        let age = 1 + chunks.iter().map(|chunk| chunk.age).max().unwrap_or(0);
         let take = |number| {
-            let idle = tracks.iter_mut().enumerate().filter(|(_, at)| at.bytes.is_some());
-            let (at, track) = idle.min_by_key(|(_, at)| (at.number != number, at.age))?;
-            let new = Track { number, epoch: epochs.now, good: u32::MAX, bytes: None, age };
-            Some((at, std::mem::replace(track, new).bytes?))
+            let idle = chunks.iter_mut().enumerate().filter(|(_, at)| at.bytes.is_some());
+            let (at, chunk) = idle.min_by_key(|(_, at)| (at.number != number, at.age))?;
+            let new = Chunk { number, epoch: epochs.now, valid: u32::MAX, bytes: None, age };
+            Some((at, std::mem::replace(chunk, new).bytes?))
         };
         let mut taken: Vec<_> = (first..numbers.end).map_while(take).collect();
-        drop(tracks);
+        drop(chunks);
         let mut parts: Vec<_> = taken.iter_mut().map(|(_, at)| IoSliceMut::new(at)).collect();
-        let good = if read(BlockNo(first * TRACK), &mut parts) { u32::MAX } else { 0 };
-        let mut tracks = self.tracks();
+        let valid = if read(BlockNo(first * TRACK), &mut parts) { u32::MAX } else { 0 };
+        let mut chunks = self.chunks();
         for (at, bytes) in taken {
-            tracks[at].bytes = Some(bytes);
-            tracks[at].good &= good;
+            chunks[at].bytes = Some(bytes);
+            chunks[at].valid &= valid;
         }
-        drop(tracks);
+        drop(chunks);
         self.arrived.notify_all();
     }
 
-    /// Copies whole blocks up to the first that isn't there; says how many bytes.
+    /// Copies whole blocks up to the first that is not cached. Returns the number of bytes.
     pub(in crate::mount) fn copy(
         &self,
         first: BlockNo,
-        room: &mut [u8],
+        buf: &mut [u8],
         since: Epoch,
         waits: bool,
     ) -> usize {
         let mut done = 0;
-        for (number, blocks) in by_track(first, room.len()) {
-            let mut tracks = self.tracks();
+        for (number, blocks) in by_chunk(first, buf.len()) {
+            let mut chunks = self.chunks();
             let bytes = loop {
-                match tracks.iter().find(|track| track.serves(number, blocks, since)) {
-                    Some(Track { bytes: Some(bytes), .. }) => break bytes,
+                match chunks.iter().find(|chunk| chunk.serves(number, blocks, since)) {
+                    Some(Chunk { bytes: Some(bytes), .. }) => break bytes,
                     Some(_) if waits => {}
                     Some(_) | None => return done,
                 }
-                tracks = self.arrived.wait(tracks).unwrap_or_else(PoisonError::into_inner);
+                chunks = unpoisoned(self.arrived.wait(chunks));
             };
             let [skip, len] =
                 [blocks.trailing_zeros(), blocks.count_ones()].map(|at| at as usize * BLOCK_BYTES);
-            room[done..][..len].copy_from_slice(&bytes[skip..][..len]);
+            buf[done..][..len].copy_from_slice(&bytes[skip..][..len]);
             done += len;
         }
         done
     }
 
-    /// A write to these blocks has ended, in whichever way.
+    /// Invalidates these blocks after a write to them, whether or not it succeeded.
     pub(in crate::mount) fn strike_out(&self, first: BlockNo, bytes: usize) {
-        let mut tracks = self.tracks();
-        for (number, blocks) in by_track(first, bytes) {
-            tracks.iter_mut().filter(|at| at.number == number).for_each(|at| at.good &= !blocks);
+        let mut chunks = self.chunks();
+        for (number, blocks) in by_chunk(first, bytes) {
+            chunks.iter_mut().filter(|at| at.number == number).for_each(|at| at.valid &= !blocks);
         }
     }
 }
@@ -142,22 +142,22 @@ mod tests {
     use super::{Ahead, BLOCK_BYTES, BlockNo, Epoch, Epochs};
 
     #[test]
-    fn a_block_serves_unless_it_may_have_changed_since_its_reading_began() {
-        let (ahead, epochs) = (Ahead::new().unwrap(), Epochs { since: Epoch(1), now: Epoch(2) });
+    fn cached_block_is_served_unless_it_may_be_stale() {
+        let (cache, epochs) = (Ahead::new().unwrap(), Epochs { since: Epoch(1), now: Epoch(2) });
         let copy = |first, since| {
-            let mut room = [0; 4 * BLOCK_BYTES];
-            let done = ahead.copy(BlockNo(first), &mut room, Epoch(since), false);
-            room[..done].iter().step_by(BLOCK_BYTES).copied().collect::<Vec<u8>>()
+            let mut buf = [0; 4 * BLOCK_BYTES];
+            let done = cache.copy(BlockNo(first), &mut buf, Epoch(since), false);
+            buf[..done].iter().step_by(BLOCK_BYTES).copied().collect::<Vec<u8>>()
         };
-        ahead.fetch(1..3, epochs, |first, parts| {
+        cache.fetch(1..3, epochs, |first, parts| {
             let blocks = parts.iter_mut().flat_map(|part| part.chunks_mut(BLOCK_BYTES));
             blocks.zip(first.0..).for_each(|(block, number)| block.fill(number as u8));
-            assert!(copy(62, 1).is_empty(), "it is under way");
-            ahead.strike_out(BlockNo(40), BLOCK_BYTES);
+            assert!(copy(62, 1).is_empty(), "the fetch is in flight");
+            cache.strike_out(BlockNo(40), BLOCK_BYTES);
             true
         });
-        ahead.fetch(2..3, epochs, |_, _| panic!("it is there"));
-        ahead.fetch(3..4, epochs, |_, _| false);
+        cache.fetch(2..3, epochs, |_, _| panic!("the chunk is already cached"));
+        cache.fetch(3..4, epochs, |_, _| false);
         assert_eq!([copy(62, 2), copy(41, 2)], [[62, 63, 64, 65], [41, 42, 43, 44]]);
         assert_eq!(copy(94, 2), [94, 95]);
         assert!(copy(62, 3).is_empty() && copy(40, 2).is_empty());

@@ -1,14 +1,13 @@
-//! Who reads along the device, and what he will want next.
+//! Detection of sequential reads, and sizing of the readahead window.
 //!
-//! Small files that were written one after the other lie so, too: to read them is one stream.
+//! Streams are detected by device address. Small files that were written in sequence are adjacent
+//! on the device, so reading them forms one stream.
 //!
 //! # Invariants
 //!
-//! * Ahead of a stream is at most twice what it has read under its lock, up to the end of that
-//!   track: little is read in vain by who jumps about, or whose lock is taken all the time.
-//! * Streams share half of the tracks, so none drives out what another is about to read.
-//!
-//! What this module deliberately doesn't know: files, and what was read.
+//! * A stream's window is at most twice what it has read under its lock, rounded up to a chunk. So
+//!   little is wasted on random reads, or on a lock that is revoked often.
+//! * The streams share half of the cache, so none evicts what another is about to read.
 
 use super::readahead::{TRACK, TRACKS};
 use outrider_core::format::extent::Extent;
@@ -16,28 +15,28 @@ use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Streams that are followed.
+/// Most streams that are tracked.
 const STREAMS: usize = 16;
-/// Blocks that a stream may leave out.
+/// Most blocks that a stream may skip.
 const GAP: u64 = 8;
-/// So many reads in a row are no accident.
-const ROW: u64 = 3;
-/// A stream that has no part in so many reads rests.
-const RESTS: u64 = 4 * STREAMS as u64;
+/// Consecutive reads that make a stream sequential.
+const SEQUENTIAL_MIN: u64 = 3;
+/// A stream is idle after this many reads by others.
+const IDLE_AFTER: u64 = 4 * STREAMS as u64;
 
 #[derive(Debug)]
 struct Stream {
     begun: Epoch,
     first: u64,
-    /// The blocks of its last read, and which of all reads that was.
+    /// The blocks of its last read, and that read's sequence number.
     last: Range<u64>,
     read_at: u64,
     reads: u64,
-    /// The first track that was not wanted for it.
-    wanted: u64,
+    /// The first chunk that has not been requested for it.
+    requested: u64,
 }
 
-/// The streams, the latest first.
+/// The streams, most recent first.
 #[derive(Debug, Default)]
 pub(in crate::mount) struct Streams {
     all: VecDeque<Stream>,
@@ -45,30 +44,35 @@ pub(in crate::mount) struct Streams {
 }
 
 impl Streams {
-    /// These blocks are being read: the tracks to read ahead.
+    /// Records a read of `extent`. Returns the chunks to read ahead.
     pub(in crate::mount) fn follow(&mut self, extent: Extent, epochs: Epochs) -> Range<u64> {
         let (start, end) = (extent.start().0, extent.end().0);
         self.reads += 1;
-        let leads_here = |at: &Stream| (at.last.start..=at.last.end + GAP).contains(&start);
-        let before = self.all.iter().position(leads_here).and_then(|at| self.all.remove(at));
+        let continues = |at: &Stream| (at.last.start..=at.last.end + GAP).contains(&start);
+        let before = self.all.iter().position(continues).and_then(|at| self.all.remove(at));
         let (last, read_at) = (start..end, self.reads);
         let mut stream = match before.filter(|before| before.begun >= epochs.since) {
             Some(before) => Stream { last, read_at, reads: before.reads + 1, ..before },
-            None => Stream { begun: epochs.now, first: start, last, read_at, reads: 1, wanted: 0 },
+            None => {
+                Stream { begun: epochs.now, first: start, last, read_at, reads: 1, requested: 0 }
+            }
         };
-        let others = self.all.iter().filter(|at| at.reads >= ROW && at.read_at + RESTS > read_at);
+        let others = self
+            .all
+            .iter()
+            .filter(|at| at.reads >= SEQUENTIAL_MIN && at.read_at + IDLE_AFTER > read_at);
         let share = (TRACKS / 2 / (1 + others.count())) as u64 * TRACK;
         let window = share.min(2 * (end - stream.first));
-        // Few large reads are cheaper: more is wanted when a part of the window is used up.
-        let is_due = stream.wanted * TRACK <= end + window * 3 / 4;
-        let mut tracks = 0..0;
-        if stream.reads >= ROW && is_due && window >= extent.len() {
-            tracks = stream.wanted.max(end / TRACK)..(end + window).div_ceil(TRACK);
-            stream.wanted = tracks.end;
+        // Few large reads are cheaper, so wait until a quarter of the window is consumed.
+        let is_due = stream.requested * TRACK <= end + window * 3 / 4;
+        let mut chunks = 0..0;
+        if stream.reads >= SEQUENTIAL_MIN && is_due && window >= extent.len() {
+            chunks = stream.requested.max(end / TRACK)..(end + window).div_ceil(TRACK);
+            stream.requested = chunks.end;
         }
         self.all.truncate(STREAMS - 1);
         self.all.push_front(stream);
-        tracks
+        chunks
     }
 }
 
@@ -77,8 +81,8 @@ mod tests {
     use super::{Epoch, Epochs, Extent, Streams, TRACK, TRACKS};
     use outrider_hal::BlockNo;
 
-    /// The tracks that are wanted for reads of one block each, in some epoch.
-    fn wanted(reads: impl Iterator<Item = (u64, u64)>) -> Vec<u64> {
+    /// The chunks that are requested for single-block reads, given as block and epoch.
+    fn requested(reads: impl Iterator<Item = (u64, u64)>) -> Vec<u64> {
         let mut streams = Streams::default();
         let follow = |(block, at)| {
             let epochs = Epochs { since: Epoch(at), now: Epoch(at) };
@@ -88,15 +92,15 @@ mod tests {
     }
 
     #[test]
-    fn each_track_is_wanted_once_and_not_too_early() {
-        let tracks = wanted((0..100 * TRACK).map(|block| (block, 1)));
-        assert!(tracks.iter().copied().eq(0..tracks.len() as u64));
-        assert!((101..=101 + TRACKS / 2).contains(&tracks.len()));
+    fn each_chunk_is_requested_once_within_the_window() {
+        let chunks = requested((0..100 * TRACK).map(|block| (block, 1)));
+        assert!(chunks.iter().copied().eq(0..chunks.len() as u64));
+        assert!((101..=101 + TRACKS / 2).contains(&chunks.len()));
     }
 
     #[test]
-    fn none_is_for_who_jumps_or_loses_his_lock() {
-        assert!(wanted((0..999).map(|at| (at * 7919 % 10_007, 1))).is_empty());
-        assert!(wanted((0..999).map(|at| (at, at / 2))).is_empty());
+    fn no_readahead_for_random_reads_or_revoked_locks() {
+        assert!(requested((0..999).map(|at| (at * 7919 % 10_007, 1))).is_empty());
+        assert!(requested((0..999).map(|at| (at, at / 2))).is_empty());
     }
 }

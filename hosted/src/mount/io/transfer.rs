@@ -1,14 +1,10 @@
-//! File data between a request's memory and the device.
+//! Transfers of file data between request buffers and the device.
 //!
 //! # Invariants
 //!
-//! * Only whole blocks are transferred, from and to memory that is aligned for direct transfers:
-//!   where a request's isn't, or covers a block in part, the bytes go through a block of the
-//!   mover's own.
-//! * Nothing outside the device is touched, whatever a stretch says: one may come from a damaged
-//!   item.
-//!
-//! What this module deliberately doesn't know: which file, and who asked.
+//! * Only whole blocks are transferred, using memory that is aligned for direct I/O. Unaligned data
+//!   and partial blocks go through the worker's bounce buffer.
+//! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 
 use super::readahead::{Ahead, TRACK};
 use crate::fuse::Buffer;
@@ -28,17 +24,17 @@ use std::sync::Arc;
 
 const BLOCK: usize = BLOCK_BYTES;
 
-/// The device, for file data.
+/// The device, opened for file data.
 #[derive(Debug)]
 pub struct DataDevice {
     pub(in crate::mount) file: File,
     pub(in crate::mount) blocks: u64,
-    ahead: Ahead,
-    /// What was answered and is still to be written.
-    pub(in crate::mount) behind: Option<Arc<Behind>>,
+    cache: Ahead,
+    /// Writes that were acknowledged but have not reached the device.
+    pub(in crate::mount) write_behind: Option<Arc<Behind>>,
 }
 
-/// Aligned memory of one thread, for what can't be transferred straight.
+/// One thread's aligned buffer, for data that cannot be transferred in place.
 #[derive(Debug)]
 pub(in crate::mount) struct Bounce(Buffer);
 
@@ -48,28 +44,27 @@ impl Bounce {
     }
 }
 
-/// Where a file's first byte of a transfer's memory is, rounded down to a block: memory for reading
-/// begins with the whole block that holds the first byte asked for.
+/// Rounds a file offset down to a block boundary. A read buffer starts with the whole block that
+/// holds the first requested byte.
 pub(in crate::mount) const fn block_start(at: u64) -> u64 {
     at - at % BLOCK as u64
 }
 
 impl DataDevice {
-    /// Opens the device, as all its users on this host do.
+    /// Opens the device, in the same mode as its other users on this host.
     pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?;
-        Ok(DataDevice { file, blocks, ahead: Ahead::new()?, behind: None })
+        Ok(DataDevice { file, blocks, cache: Ahead::new()?, write_behind: None })
     }
 
-    /// Writes are answered before they are made. Whoever else uses the device for this mount
-    /// has the same.
+    /// Enables write-behind. All of the mount's handles on the device must share this state.
     #[must_use]
-    pub fn with_behind(self, behind: Arc<Behind>) -> DataDevice {
-        DataDevice { behind: Some(behind), ..self }
+    pub fn with_behind(self, write_behind: Arc<Behind>) -> DataDevice {
+        DataDevice { write_behind: Some(write_behind), ..self }
     }
 
-    /// Where these blocks begin on the device.
+    /// The byte offset of `block`, if `bytes` from there are within the device.
     fn offset(&self, block: BlockNo, bytes: usize) -> Result<u64, IoError> {
         let count = bytes.div_ceil(BLOCK) as u64;
         let end = block.0.checked_add(count).ok_or(IoError::OutOfRange)?;
@@ -81,66 +76,66 @@ impl DataDevice {
         self.file.read_exact_at(bytes, at).map_err(|error| transfer_error(&error))
     }
 
-    /// Writes whole blocks from several places. `false` if not all of them were written.
+    /// Writes whole blocks from several buffers. Returns `false` if the write failed or was short.
     pub(in crate::mount) fn write_parts(&self, block: BlockNo, parts: &[IoSlice<'_>]) -> bool {
         let bytes = parts.iter().map(|part| part.len()).sum();
         let Ok(at) = self.offset(block, bytes) else { return false };
         let written = pwritev(&self.file, parts, at);
-        self.ahead.strike_out(block, bytes);
+        self.cache.strike_out(block, bytes);
         written == Ok(bytes)
     }
 
-    /// Writes whole blocks, from memory that is aligned.
+    /// Writes whole blocks from aligned memory.
     fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
         let written = self.file.write_all_at(bytes, at);
-        self.ahead.strike_out(block, bytes.len());
+        self.cache.strike_out(block, bytes.len());
         written.map_err(|error| transfer_error(&error))
     }
 
-    /// Whether the device has these blocks.
+    /// Whether the extent is within the device.
     pub(in crate::mount) fn has(&self, extent: &Extent) -> bool {
         extent.end().0 <= self.blocks
     }
 
-    /// Where a transfer's blocks begin and how many bytes they have, if they follow each other.
+    /// The device offset and length of a transfer, if it is one contiguous range of blocks.
     pub(in crate::mount) fn place(&self, transfer: &Transfer) -> Option<(u64, usize)> {
-        let [stretch @ Stretch { place: Place::Blocks(first), .. }] = transfer.stretches[..] else {
+        let [range @ Stretch { place: Place::Blocks(first), .. }] = transfer.stretches[..] else {
             return None;
         };
-        let len = stretch.blocks() as usize * BLOCK;
+        let len = range.blocks() as usize * BLOCK;
         Some((self.offset(first, len).ok()?, len))
     }
 
-    /// Reads tracks for who may want them.
-    pub(in crate::mount) fn read_ahead(&self, tracks: Range<u64>, epochs: Epochs) {
-        let tracks = tracks.start..tracks.end.min(self.blocks / TRACK);
-        self.ahead.fetch(tracks, epochs, |first, parts| {
+    /// Loads chunks into the readahead cache.
+    pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, epochs: Epochs) {
+        let chunks = chunks.start..chunks.end.min(self.blocks / TRACK);
+        self.cache.fetch(chunks, epochs, |first, parts| {
             let bytes = parts.iter().map(|part| part.len()).sum();
             preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)
         });
     }
 
-    /// Reads the blocks of these stretches, or takes what was read ahead in these epochs. The
-    /// memory's first byte is the file's at [`block_start`] of `base`, a place at or before the
-    /// stretches.
+    /// Reads the blocks of these ranges, from the readahead cache where `epochs` allows it. `buf`
+    /// starts at [`block_start`] of `base`, a file offset at or before the first range.
     pub(in crate::mount) fn read(
         &self,
         stretches: &[Stretch],
         epochs: Option<Epochs>,
         base: u64,
-        memory: &mut [u8],
+        buf: &mut [u8],
     ) -> Result<(), IoError> {
-        self.fill(stretches, base, memory, |block, bytes| {
-            let done = epochs.map_or(0, |at| self.ahead.copy(block, bytes, at.since, true));
+        self.fill(stretches, base, buf, |block, bytes| {
+            let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
             self.read_blocks(block.plus((done / BLOCK) as u64), &mut bytes[done..])
         })
     }
 
-    /// The same without waiting; says whether all had been read ahead.
-    pub(in crate::mount) fn copy(&self, transfer: &Transfer, base: u64, memory: &mut [u8]) -> bool {
-        let copied = self.fill(&transfer.stretches, base, memory, |block, bytes| {
-            let done = transfer.epochs.map(|at| self.ahead.copy(block, bytes, at.since, false));
+    /// Serves a read from the readahead cache without blocking. Returns whether all of it was
+    /// cached.
+    pub(in crate::mount) fn copy(&self, transfer: &Transfer, base: u64, buf: &mut [u8]) -> bool {
+        let copied = self.fill(&transfer.stretches, base, buf, |block, bytes| {
+            let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
         copied.is_ok()
@@ -150,15 +145,15 @@ impl DataDevice {
         &self,
         stretches: &[Stretch],
         base: u64,
-        memory: &mut [u8],
+        buf: &mut [u8],
         read: impl Fn(BlockNo, &mut [u8]) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
-        for stretch in stretches {
-            let from = block_start(stretch.at).checked_sub(block_start(base));
+        for range in stretches {
+            let from = block_start(range.at).checked_sub(block_start(base));
             let from = from.ok_or(IoError::OutOfRange)? as usize;
-            let to = from + stretch.blocks() as usize * BLOCK;
-            let bytes = memory.get_mut(from..to).ok_or(IoError::OutOfRange)?;
-            match stretch.place {
+            let to = from + range.blocks() as usize * BLOCK;
+            let bytes = buf.get_mut(from..to).ok_or(IoError::OutOfRange)?;
+            match range.place {
                 Place::Blocks(block) => {
                     self.offset(block, to - from).and_then(|_| read(block, bytes))?;
                 }
@@ -168,7 +163,7 @@ impl DataDevice {
         Ok(())
     }
 
-    /// Writes the data to these stretches. The data's first byte is the file's at `base`.
+    /// Writes `data`, which starts at file offset `base`, to these ranges.
     pub(in crate::mount) fn write(
         &self,
         stretches: &[Stretch],
@@ -176,27 +171,27 @@ impl DataDevice {
         data: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
-        for stretch in stretches {
-            let from = stretch.at.checked_sub(base).ok_or(IoError::OutOfRange)? as usize;
-            let to = from + stretch.len as usize;
+        for range in stretches {
+            let from = range.at.checked_sub(base).ok_or(IoError::OutOfRange)? as usize;
+            let to = from + range.len as usize;
             let data = data.get(from..to).ok_or(IoError::OutOfRange)?;
-            self.write_stretch(stretch, data, bounce)?;
+            self.write_range(range, data, bounce)?;
         }
         Ok(())
     }
 
-    fn write_stretch(
+    fn write_range(
         &self,
-        stretch: &Stretch,
+        range: &Stretch,
         mut data: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
-        let (mut block, fresh) = match stretch.place {
+        let (mut block, fresh) = match range.place {
             Place::Blocks(block) => (block, false),
             Place::Fresh(block) => (block, true),
             Place::Hole => return Err(IoError::OutOfRange),
         };
-        let start = (stretch.at % BLOCK as u64) as usize;
+        let start = (range.at % BLOCK as u64) as usize;
         if start > 0 || data.len() < BLOCK {
             let (head, rest) = data.split_at(data.len().min(BLOCK - start));
             self.write_part(block, fresh, start, head, bounce)?;
@@ -211,7 +206,7 @@ impl DataDevice {
         self.write_part(block, fresh, 0, tail, bounce)
     }
 
-    /// Writes part of a block, with zeros around it or what is there.
+    /// Writes part of a block. The rest is zeroed if the block is `fresh`, and otherwise preserved.
     fn write_part(
         &self,
         block: BlockNo,
@@ -238,9 +233,9 @@ impl DataDevice {
         if data.as_ptr().addr().is_multiple_of(BLOCK) {
             return self.write_blocks(block, data);
         }
-        let moved = &mut bounce.0[..data.len()];
-        moved.copy_from_slice(data);
-        self.write_blocks(block, moved)
+        let aligned = &mut bounce.0[..data.len()];
+        aligned.copy_from_slice(data);
+        self.write_blocks(block, aligned)
     }
 }
 
@@ -262,7 +257,7 @@ mod tests {
         (DataDevice::open(&path, Access::ReadWrite).unwrap(), dir)
     }
 
-    /// What each block of a file is mapped to: to every other block of the device.
+    /// Maps the blocks of a file to every second block of the device.
     fn place(kind: u8, block: u64) -> Place {
         match kind {
             0 => Place::Hole,
@@ -285,16 +280,16 @@ mod tests {
     }
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
-        let mut memory = Buffer::new(20 * BLOCK);
-        device.read(&stretches(kinds, at, len), None, at, &mut memory).unwrap();
+        let mut buf = Buffer::new(20 * BLOCK);
+        device.read(&stretches(kinds, at, len), None, at, &mut buf).unwrap();
         let from = (at - block_start(at)) as usize;
-        memory[from..from + len as usize].to_vec()
+        buf[from..from + len as usize].to_vec()
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
         #[test]
-        fn a_file_holds_what_was_written(
+        fn reads_return_written_data(
             mut kinds in prop::collection::vec(1..3u8, 16),
             writes in prop::collection::vec((0..15 * BLOCK as u64, 1..3 * BLOCK as u64), 1..6),
             reads in prop::collection::vec((0..12 * BLOCK as u64, 1..4 * BLOCK as u64), 3),
@@ -328,38 +323,38 @@ mod tests {
     }
 
     #[test]
-    fn long_stretches_are_moved_at_once_and_holes_are_zeros() {
+    fn multi_block_range_round_trips_and_holes_read_as_zeros() {
         let (device, _dir) = device();
         let at = 7;
         let data = Buffer::copy(&vec![b'x'; 10 * BLOCK]);
-        let stretch = Stretch { at, len: data.len() as u32, place: Place::Fresh(BlockNo(20)) };
-        device.write(&[stretch], at, &data, &mut Bounce::new()).unwrap();
-        let mut memory = Buffer::new(13 * BLOCK);
-        let stretch = Stretch { place: Place::Blocks(BlockNo(20)), ..stretch };
+        let range = Stretch { at, len: data.len() as u32, place: Place::Fresh(BlockNo(20)) };
+        device.write(&[range], at, &data, &mut Bounce::new()).unwrap();
+        let mut buf = Buffer::new(13 * BLOCK);
+        let range = Stretch { place: Place::Blocks(BlockNo(20)), ..range };
         let hole = Stretch { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
-        device.read(&[stretch, hole], None, at, &mut memory).unwrap();
-        let (zeros, rest) = memory.split_at(7);
+        device.read(&[range, hole], None, at, &mut buf).unwrap();
+        let (zeros, rest) = buf.split_at(7);
         assert!(zeros.iter().all(|byte| *byte == 0));
         assert!(rest[..10 * BLOCK].iter().all(|byte| *byte == b'x'));
         assert!(rest[10 * BLOCK..].iter().all(|byte| *byte == 0));
     }
 
     #[test]
-    fn nothing_outside_the_device_or_the_memory_is_touched() {
+    fn access_outside_device_or_buffer_is_rejected() {
         let (device, _dir) = device();
-        let mut memory = Buffer::new(2 * BLOCK);
-        let stretch = |len: usize, place| Stretch { at: 0, len: len as u32, place };
+        let mut buf = Buffer::new(2 * BLOCK);
+        let range = |len: usize, place| Stretch { at: 0, len: len as u32, place };
         let far = [BlockNo(BLOCKS), BlockNo(BLOCKS - 1), BlockNo(u64::MAX)];
         for block in far {
-            let stretch = stretch(BLOCK + 1, Place::Blocks(block));
-            assert_eq!(device.read(&[stretch], None, 0, &mut memory), Err(IoError::OutOfRange));
-            let written = device.write(&[stretch], 0, &memory, &mut Bounce::new());
+            let range = range(BLOCK + 1, Place::Blocks(block));
+            assert_eq!(device.read(&[range], None, 0, &mut buf), Err(IoError::OutOfRange));
+            let written = device.write(&[range], 0, &buf, &mut Bounce::new());
             assert_eq!(written, Err(IoError::OutOfRange));
         }
-        let large = stretch(3 * BLOCK, Place::Hole);
-        assert_eq!(device.read(&[large], None, 0, &mut memory), Err(IoError::OutOfRange));
-        let large = stretch(3 * BLOCK, Place::Fresh(BlockNo(0)));
-        let written = device.write(&[large], 0, &memory, &mut Bounce::new());
+        let large = range(3 * BLOCK, Place::Hole);
+        assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
+        let large = range(3 * BLOCK, Place::Fresh(BlockNo(0)));
+        let written = device.write(&[large], 0, &buf, &mut Bounce::new());
         assert_eq!(written, Err(IoError::OutOfRange));
         assert_eq!(device.file.metadata().unwrap().len(), BLOCKS * BLOCK as u64);
     }

@@ -1,20 +1,18 @@
-//! Which requests go in one transfer.
-//!
-//! What this module deliberately doesn't know: who makes it.
+//! Merging of requests for adjacent blocks into one transfer.
 
 use outrider_hal::{BlockOp, BlockRequest};
 use std::collections::VecDeque;
 
-/// Blocks in one transfer.
+/// Most blocks in one transfer.
 pub(super) const TOGETHER: usize = 64;
 
 pub(super) type Requests = VecDeque<BlockRequest<'static>>;
 
-/// The oldest request and, if they may be joined, those of the blocks around it, in their order on
-/// the device.
-pub(super) fn take_neighbours(waiting: &mut Requests, joined: bool) -> Option<Requests> {
+/// Removes the oldest request and, with `merge`, those for adjacent blocks. Returns them in block
+/// order.
+pub(super) fn take_neighbours(waiting: &mut Requests, merge: bool) -> Option<Requests> {
     let mut taken = Requests::from([waiting.pop_front()?]);
-    while joined && taken.len() < TOGETHER {
+    while merge && taken.len() < TOGETHER {
         let next = |end: &BlockRequest<'_>, by: i64| {
             let (writes, at) = place(&end.op)?;
             let wanted = Some((writes, at.checked_add_signed(by)?));
@@ -31,7 +29,7 @@ pub(super) fn take_neighbours(waiting: &mut Requests, joined: bool) -> Option<Re
     Some(taken)
 }
 
-/// Whether it writes, and which block it moves; nothing for a flush.
+/// Whether the operation is a write, and its block. `None` for a flush.
 pub(super) fn place(op: &BlockOp<'_>) -> Option<(bool, u64)> {
     match op {
         BlockOp::Read(blkno, _) => Some((false, blkno.0)),
@@ -40,7 +38,7 @@ pub(super) fn place(op: &BlockOp<'_>) -> Option<(bool, u64)> {
     }
 }
 
-/// Their memory.
+/// The requests' buffers.
 pub(super) fn blocks(requests: &mut Requests) -> impl Iterator<Item = &mut [u8]> {
     requests.iter_mut().filter_map(|request| match &mut request.op {
         BlockOp::Read(_, block) | BlockOp::Write(_, block) => Some(&mut block.0[..]),

@@ -1,15 +1,13 @@
-//! Reads through io_uring: any number of them for one system call, and no thread for each.
+//! Reads through io_uring: many per system call, without a thread for each.
 //!
 //! # Invariants
 //!
-//! * Requests that the kernel has stay here, untouched, until it says that it is through with them.
-//!   Their blocks live for ever, so those of a ring that is dropped are nobody's but the kernel's.
-//! * Submitting never waits for the device.
-//!
-//! What this module deliberately doesn't know: why a read has failed.
-#![expect(unsafe_code, reason = "the kernel is lent memory for longer than a call")]
+//! * A submitted request stays untouched in `Ring::in_flight` until its completion. Its blocks are
+//!   `'static`, so if the ring is dropped, only the kernel still refers to them.
+//! * Submission never blocks on the device.
+#![expect(unsafe_code, reason = "the kernel keeps using buffers after the call")]
 
-use super::QUEUE;
+use super::QUEUE_DEPTH;
 use super::neighbours::{Requests, blocks, place};
 use io_uring::{IoUring, opcode, types};
 use nix::libc::iovec;
@@ -21,11 +19,11 @@ use std::io::IoSliceMut;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-/// A ring for a device of so many blocks, and what can be read when it has a completion. None where
-/// io_uring is forbidden, as in most containers, or where the kernel would need a thread of its own
-/// to read this file.
+/// Opens a ring for a device of `blocks` blocks, with a descriptor that is readable when there is a
+/// completion. `None` if io_uring is forbidden, as in most containers, or if the kernel would need
+/// a worker thread to read this file.
 pub(crate) fn open_ring(file: &File, blocks: u64, entries: u32) -> Option<(IoUring, OwnedFd)> {
-    // Behind the end, so that the device isn't asked.
+    // Probe past EOF, so that no I/O reaches the device.
     let (mut block, at) = (Block::ZERO, (blocks + 1) * BLOCK_BYTES as u64);
     preadv2(file, &mut [IoSliceMut::new(&mut block.0)], at, ReadWriteFlags::NOWAIT).ok()?;
     let ring = IoUring::builder().dontfork().build(entries).ok()?;
@@ -41,13 +39,13 @@ pub(super) struct Ring {
     ring: IoUring,
     readiness: Arc<OwnedFd>,
     file: Arc<File>,
-    under_way: BTreeMap<u64, Read>,
+    in_flight: BTreeMap<u64, Read>,
     reads: u64,
 }
 
 struct Read {
     requests: Requests,
-    /// Where their blocks are.
+    /// The addresses of the requests' blocks.
     parts: Vec<iovec>,
 }
 
@@ -55,46 +53,50 @@ struct Read {
 unsafe impl Send for Read {}
 
 impl Ring {
-    /// For a device of so many blocks, if it can [have one](open_ring).
+    /// A ring for a device of `blocks` blocks, if [one is available](open_ring).
     pub(super) fn new(file: Arc<File>, blocks: u64) -> Option<Ring> {
-        let (ring, readiness) = open_ring(&file, blocks, QUEUE as u32)?;
+        let (ring, readiness) = open_ring(&file, blocks, QUEUE_DEPTH as u32)?;
         let readiness = Arc::new(readiness);
-        Some(Ring { ring, readiness, file, under_way: BTreeMap::new(), reads: 0 })
+        Some(Ring { ring, readiness, file, in_flight: BTreeMap::new(), reads: 0 })
     }
 
-    /// It can be read when [`poll`](Self::poll) has something.
+    /// A descriptor that is readable when [`poll`](Self::poll) has a completion.
     pub(super) fn readiness(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.readiness)
     }
 
-    /// Takes reads of blocks that follow each other.
+    /// Queues one read of consecutive blocks.
     pub(super) fn read(&mut self, mut requests: Requests) {
-        let (_, first) = place(&requests[0].op).expect("it is a read");
+        let (_, first) = place(&requests[0].op).expect("the request is a read");
         let part = |at: &mut [u8]| iovec { iov_base: at.as_mut_ptr().cast(), iov_len: at.len() };
         let parts = blocks(&mut requests).map(part).collect();
         self.reads += 1;
-        let read = self.under_way.entry(self.reads).or_insert(Read { requests, parts });
+        let read = self.in_flight.entry(self.reads).or_insert(Read { requests, parts });
         let file = types::Fd(self.file.as_raw_fd());
         let entry = opcode::Readv::new(file, read.parts.as_ptr(), read.parts.len() as u32);
         let entry = entry.offset(first * BLOCK_BYTES as u64).build().user_data(self.reads);
-        // SAFETY: the list is on the heap, and the kernel has copied it when it has taken the
-        // entry. Nobody else has the blocks until the completion has come: see the invariants.
+        // SAFETY: the iovecs are on the heap, and the kernel copies them when it consumes the
+        // entry. Nothing else accesses the blocks until the completion: see the invariants.
         let pushed = unsafe { self.ring.submission().push(&entry) };
-        pushed.expect("there is an entry for each request that the device takes");
+        pushed.expect("the submission queue is as deep as the device's queue");
     }
 
-    /// Hands them to the kernel. `false` if it has had no memory for some: they wait for the next
-    /// call.
+    /// Submits the queued reads. Returns `false` if the kernel lacked memory for some, which stay
+    /// queued for the next call.
     pub(super) fn submit(&mut self) -> bool {
         let waiting = self.ring.submission().len();
         waiting == 0 || self.ring.submit().is_ok_and(|taken| taken == waiting)
     }
 
-    /// The requests of a read that has ended; an error if not all their blocks were read.
+    /// The requests of a completed read, as an error if the read failed or was short.
     pub(super) fn poll(&mut self) -> Option<Result<Requests, Requests>> {
-        let ended = self.ring.completion().next()?;
-        let read = self.under_way.remove(&ended.user_data()).expect("it was submitted");
-        let is_whole = usize::try_from(ended.result()) == Ok(read.requests.len() * BLOCK_BYTES);
-        Some(if is_whole { Ok(read.requests) } else { Err(read.requests) })
+        let completion = self.ring.completion().next()?;
+        let read = self
+            .in_flight
+            .remove(&completion.user_data())
+            .expect("a completion has a read in flight");
+        let is_complete =
+            usize::try_from(completion.result()) == Ok(read.requests.len() * BLOCK_BYTES);
+        Some(if is_complete { Ok(read.requests) } else { Err(read.requests) })
     }
 }

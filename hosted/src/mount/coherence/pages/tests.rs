@@ -12,7 +12,7 @@ use outrider_core::lock::{LockName, Mode};
 const FILE: Ino = Ino(2000);
 const READER: u32 = 77;
 /// Whole pages on any machine.
-const PIECE: u64 = 1 << 16;
+const CHUNK: u64 = 1 << 16;
 
 fn open(pages: &mut Pages, handle: u64, access: OpenAccess) -> Caching {
     pages.open((FILE, Handle(handle)), access, Caching::Reads)
@@ -23,12 +23,12 @@ fn enqueue(pages: &mut Pages, id: u64, op: Op) -> Vec<Action> {
     pages.enqueue(FILE, RequestId(id), Request { caller, now, op, lent: None })
 }
 
-fn ask(pages: &mut Pages, id: u64, piece: u64) -> Vec<Action> {
-    let (at, len) = (piece * PIECE, PIECE as u32);
+fn read(pages: &mut Pages, id: u64, chunk: u64) -> Vec<Action> {
+    let (at, len) = (chunk * CHUNK, CHUNK as u32);
     enqueue(pages, id, Op::ReadPages { ino: FILE, handle: Handle(1), at, len, stores: false })
 }
 
-fn answer(pages: &mut Pages, id: u64) -> Vec<Action> {
+fn complete(pages: &mut Pages, id: u64) -> Vec<Action> {
     pages.begin_transfer(FILE, RequestId(id));
     pages.dequeue(FILE, RequestId(id), Some(100))
 }
@@ -49,18 +49,18 @@ fn attempted(next: &[Action]) -> InvalidationId {
 fn recall_skips_blocked_reads_and_completes_once() {
     let pages = &mut Pages::default();
     assert_eq!(open(pages, 1, OpenAccess::Read), Caching::Reads);
-    ask(pages, 1, 0);
-    answer(pages, 1);
+    read(pages, 1, 0);
+    complete(pages, 1);
     assert!(matches!(recall(pages, Mode::Read), Action::Invalidated(_)), "nothing was stored");
     let id = attempted(&[recall(pages, Mode::Null)]);
     assert_eq!(pages.attempt(id).unwrap().ranges, [ALL]);
-    assert_eq!(attempted(&ask(pages, 2, 3)), id);
-    assert_eq!(pages.attempt(id).unwrap().ranges, [0..3 * PIECE, 4 * PIECE..ALL.end]);
+    assert_eq!(attempted(&read(pages, 2, 3)), id);
+    assert_eq!(pages.attempt(id).unwrap().ranges, [0..3 * CHUNK, 4 * CHUNK..ALL.end]);
     assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Invalidated(_))));
-    answer(pages, 2);
+    complete(pages, 2);
     assert!(
         pages.finish_attempt(id, FILE).is_none() && pages.cached.has(FILE),
-        "the first, too late"
+        "a late attempt changes nothing"
     );
 }
 
@@ -70,22 +70,22 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
     open(pages, 1, OpenAccess::Read);
     open(pages, 2, OpenAccess::Write);
     assert_eq!(open(pages, 3, OpenAccess::Read), Caching::Keeps, "beside a writer");
-    ask(pages, 1, 0);
+    read(pages, 1, 0);
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
     let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: false };
-    assert!(enqueue(pages, 2, write).is_empty() && ask(pages, 3, 0).is_empty());
-    assert!(matches!(ask(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)]), "other pages");
-    let id = attempted(&answer(pages, 1));
+    assert!(enqueue(pages, 2, write).is_empty() && read(pages, 3, 0).is_empty());
+    assert!(matches!(read(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)]), "other pages");
+    let id = attempted(&complete(pages, 1));
     assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Submit(RequestId(2), _))));
-    assert!(matches!(answer(pages, 2)[..], [Action::Submit(RequestId(3), _)]));
+    assert!(matches!(complete(pages, 2)[..], [Action::Submit(RequestId(3), _)]));
 }
 
 #[test]
 fn dirty_pages_are_recalled_for_a_reader_and_kept_in_an_outage() {
     let pages = &mut Pages::default();
     assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::Drops);
-    ask(pages, 1, 0);
-    answer(pages, 1);
+    read(pages, 1, 0);
+    complete(pages, 1);
     pages.close(FILE, Handle(1));
     assert!(pages.files.is_empty());
     assert!(pages.lose_lease(false).is_none() && pages.lose_lease(true).is_some());
@@ -97,8 +97,8 @@ fn recall_skips_a_file_only_without_dirty_pages() {
     for (access, passes) in [(OpenAccess::Read, true), (OpenAccess::ReadWrite, false)] {
         let pages = &mut Pages::default();
         open(pages, 1, access);
-        ask(pages, 1, 0);
-        answer(pages, 1);
+        read(pages, 1, 0);
+        complete(pages, 1);
         recall(pages, Mode::Null);
         let next = pages.skip_file(FILE);
         assert_eq!(matches!(next[..], [Action::Invalidated(_), Action::Run(_)]), passes);

@@ -1,12 +1,10 @@
-//! Small writes that nobody waits for: copies that take in what follows, and how long they wait for
-//! that.
+//! Coalescing of small write-behind writes: copies that absorb later writes, and the delay that
+//! gives those time to arrive.
 //!
 //! # Invariants
 //!
-//! * Writes wait only in a row of many, and not for longer than [`GATHER`]: who writes a little and
-//!   syncs it loses no time.
-//!
-//! What this module deliberately doesn't know: what else wants their blocks.
+//! * Writes are delayed only within a burst, and for at most [`DELAY`]. A program that writes a
+//!   little and then syncs loses no time.
 
 use crate::fuse::Buffer;
 use outrider_core::client::op::{Place, Stretch};
@@ -14,25 +12,25 @@ use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a write waits for its neighbours.
-const GATHER: Duration = Duration::from_millis(4);
-/// So many writes, each within that time of the last, are a row.
-const ROW: u32 = 8;
+/// How long a write waits for adjacent ones.
+const DELAY: Duration = Duration::from_millis(4);
+/// This many writes, each within [`DELAY`] of the last, form a burst.
+const BURST: u32 = 8;
 
-/// Blocks that follow each other, and what is to be written to them.
+/// A pending write to consecutive blocks.
 #[derive(Debug)]
 pub(super) struct Patch {
     first: BlockNo,
     blocks: Buffer,
-    /// The other bytes stay as they are on the device.
-    known: Range<usize>,
+    /// The bytes to write. The others keep their contents on the device.
+    dirty: Range<usize>,
 }
 
 impl Patch {
-    /// None of a hole.
-    pub(super) fn new(stretch: &Stretch, data: &[u8]) -> Option<Patch> {
-        let start = (stretch.at % BLOCK_BYTES as u64) as usize;
-        let len = stretch.blocks() as usize * BLOCK_BYTES;
+    /// Copies a write. `None` for a hole.
+    pub(super) fn new(range: &Stretch, data: &[u8]) -> Option<Patch> {
+        let start = (range.at % BLOCK_BYTES as u64) as usize;
+        let len = range.blocks() as usize * BLOCK_BYTES;
         let blocks = if data.len() == len {
             Buffer::copy(data)
         } else {
@@ -40,72 +38,73 @@ impl Patch {
             blocks[start..][..data.len()].copy_from_slice(data);
             blocks
         };
-        let (first, known) = match stretch.place {
+        let (first, dirty) = match range.place {
             Place::Fresh(first) => (first, 0..blocks.len()),
             Place::Blocks(first) => (first, start..start + data.len()),
             Place::Hole => return None,
         };
-        Some(Patch { first, blocks, known })
+        Some(Patch { first, blocks, dirty })
     }
 
-    /// Takes in a later one that lies within its blocks and leaves no gap; says whether it does.
+    /// Merges a later write that lies within these blocks and leaves no gap. Returns whether it
+    /// did.
     pub(super) fn absorb(&mut self, later: &Patch) -> bool {
         let count = (self.blocks.len() / BLOCK_BYTES) as u64;
         let Some(skip) = later.first.0.checked_sub(self.first.0).filter(|at| *at < count) else {
             return false;
         };
         let skip = skip as usize * BLOCK_BYTES;
-        let (start, end) = (skip + later.known.start, skip + later.known.end);
-        let fits = end <= self.blocks.len() && start <= self.known.end && self.known.start <= end;
+        let (start, end) = (skip + later.dirty.start, skip + later.dirty.end);
+        let fits = end <= self.blocks.len() && start <= self.dirty.end && self.dirty.start <= end;
         if fits {
             self.blocks[start..end].copy_from_slice(later.written().1);
-            self.known = self.known.start.min(start)..self.known.end.max(end);
+            self.dirty = self.dirty.start.min(start)..self.dirty.end.max(end);
         }
         fits
     }
 
-    /// Its blocks, if nothing of them has to be read.
+    /// The blocks, if they need no read-modify-write.
     pub(super) fn whole(&self) -> Option<&[u8]> {
-        (self.known.len() == self.blocks.len()).then_some(&self.blocks)
+        (self.dirty.len() == self.blocks.len()).then_some(&self.blocks)
     }
 
-    /// Where it writes what.
+    /// The range and the bytes to write.
     pub(super) fn written(&self) -> (Stretch, &[u8]) {
-        let (at, len) = (self.known.start as u64, self.known.len() as u32);
-        (Stretch { at, len, place: Place::Blocks(self.first) }, &self.blocks[self.known.clone()])
+        let (at, len) = (self.dirty.start as u64, self.dirty.len() as u32);
+        (Stretch { at, len, place: Place::Blocks(self.first) }, &self.blocks[self.dirty.clone()])
     }
 }
 
-/// Whether writes wait for more.
+/// The timer that delays small writes during a burst.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     last: Option<Instant>,
-    row: u32,
+    burst: u32,
     until: Option<Instant>,
 }
 
 impl Pace {
-    /// A small write has come. Only the first of all that wait can make them wait.
+    /// Records a small write. Only the first in the queue can start a delay.
     pub(super) fn note_write(&mut self, is_first: bool) {
         let now = Instant::now();
-        let follows = self.last.replace(now).is_some_and(|last| now < last + GATHER);
-        self.row = if follows { ROW.min(self.row + 1) } else { 0 };
+        let follows = self.last.replace(now).is_some_and(|last| now < last + DELAY);
+        self.burst = if follows { BURST.min(self.burst + 1) } else { 0 };
         if is_first {
-            self.until = (self.row == ROW).then(|| now + GATHER);
+            self.until = (self.burst == BURST).then(|| now + DELAY);
         }
     }
 
-    /// They wait no longer.
+    /// Ends the delay.
     pub(super) fn go(&mut self) {
         self.until = None;
     }
 
-    /// The same, and the row has ended: somebody waits for them.
+    /// Ends the delay and the burst, because a thread waits for the writes.
     pub(super) fn hurry(&mut self) {
         *self = Pace::default();
     }
 
-    /// How long they still wait.
+    /// The remaining delay.
     pub(super) fn left(&self) -> Option<Duration> {
         self.until?.checked_duration_since(Instant::now())
     }
