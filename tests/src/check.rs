@@ -1,11 +1,12 @@
-//! Checkers: what must be true of a cluster, looked at from outside, one file for each.
+//! Invariant checkers, which observe a cluster from outside. Each has its own file.
 //!
 //! # Invariants
 //!
-//! * A checker sees everything and changes nothing.
-//! * A checker is asked after every step of a node, whenever faults have stopped and all is
-//!   settled, and whether its part of the cluster is settled. That question is how hangs are found:
-//!   a cluster must settle within a bound once faults have stopped.
+//! * A checker can read the whole world, and changes nothing in it.
+//! * A checker runs after every step of a node, and once more when faults have stopped and the
+//!   cluster has settled.
+//! * A checker also reports pending work. This detects hangs: once faults have stopped, a cluster
+//!   must settle within a time bound.
 
 pub mod compaction;
 pub mod counter;
@@ -21,14 +22,14 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use std::fmt;
 
-/// Something that must not have happened.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// When it was noticed.
+    /// The time of detection.
     pub at: Time,
-    /// Who noticed.
+    /// The checker's name.
     pub checker: &'static str,
-    /// What is wrong.
+    /// The description.
     pub what: String,
 }
 
@@ -38,33 +39,33 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Looks for one kind of violation.
+/// Detects one kind of violation.
 pub trait Checker {
-    /// What it is called in reports.
+    /// The name used in reports.
     fn name(&self) -> &'static str;
 
-    /// Looks at the world after a node was stepped.
+    /// Checks the world after a step of a node.
     fn after_step(&mut self, _world: &World, _host: HostId) -> Result<(), String> {
         Ok(())
     }
 
-    /// Looks at the world after faults have stopped and everything has settled.
+    /// Checks the world after faults have stopped and the cluster has settled.
     fn at_rest(&mut self, _world: &World) -> Result<(), String> {
         Ok(())
     }
 
-    /// What is still to be done, if anything. A cluster in which something is left to be done long
-    /// after faults have stopped hangs.
+    /// Describes pending work, if any. Work that is still pending long after faults have stopped
+    /// indicates a hang.
     fn unsettled(&self, _world: &World) -> Option<String> {
         None
     }
 
-    /// Whether nothing is still to be done: the same question, for who asks it often.
+    /// Whether no work is pending. Called often, so implementations may avoid formatting a message.
     fn is_settled(&self, world: &World) -> bool {
         self.unsettled(world).is_none()
     }
 
-    /// What was done, to be summed over runs: runs are counted in work.
+    /// Named counters that are summed over runs, to measure what the runs exercised.
     fn work(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

@@ -1,26 +1,23 @@
-//! Exhaustive crash tests: every state a power cut could have left behind, one recovery for each.
+//! Exhaustive crash tests: recovery from every state that a power cut could leave.
 //!
-//! A [`Recording`] lists the writes and flushes of a workload in order, and the points from which
-//! on it relied on something being durable. [`explore`] cuts the power after each step and visits
-//! the disks that may be found then:
+//! A [`Recording`] lists a workload's writes and flushes in order, with marks where it began to
+//! rely on durability. [`explore`] cuts the power after each step and visits the possible disks:
 //!
-//! * every write that a successful flush covers is there;
-//! * of the others, the *open* ones, any subset is there, or has reached the disk up to some
-//!   sector.
+//! * every write that a successful flush covers is present;
+//! * of the other writes, called *open*, any subset is present, possibly with one of them torn.
+//!
+//! To cut the power during recovery too, record the recovery and explore that recording.
 //!
 //! # Invariants
 //!
-//! * With at most [`Bounds::whole_max`] open writes, every subset is visited, for every prefix.
-//!   Subsets that were visited at an earlier step with the same acknowledged marks are not visited
-//!   again: after a write, those that contain it are new; after a flush, none is.
-//! * With more, every subset is visited that lacks or has at most [`Bounds::few`] of them.
-//! * With at most [`Bounds::torn_max`] open writes, each write of each subset is also torn, at each
-//!   of [`Bounds::tears`]; with more, only in the subsets that lack nothing or have nothing else.
-//! * Two writes of one workload to one block are not in flight at once: once the later of them is
-//!   covered, the earlier is gone. (Blocks that violate this are the simulator's to try.)
-//!
-//! What this module deliberately doesn't know: what is on the disk, and how recovery works. To cut
-//! the power during recovery too, record it and explore that recording.
+//! * With at most [`Bounds::whole_max`] open writes, every subset is visited, for every prefix. A
+//!   subset visited at an earlier step with the same acknowledged marks is skipped: after a write,
+//!   only subsets that contain it are new, and after a flush none is.
+//! * With more, every subset that has or lacks at most [`Bounds::few`] writes is visited.
+//! * With at most [`Bounds::torn_max`] open writes, each write of each subset is also torn, in each
+//!   pattern of [`Bounds::tears`]. With more, only the full subset and single writes are torn.
+//! * A workload never has two writes to one block in flight, so once the later one is covered, the
+//!   earlier one cannot reappear. The simulator tests the cases that violate this.
 
 pub mod cuts;
 pub mod parts;
@@ -41,13 +38,13 @@ use std::rc::Rc;
 pub enum Step {
     /// A write was submitted.
     Write {
-        /// Names the write.
+        /// Identifies the write.
         id: RequestId,
-        /// Whose it is.
+        /// The writing host.
         host: HostId,
-        /// Where to.
+        /// The target block.
         blkno: u64,
-        /// What.
+        /// The data.
         data: Rc<Block>,
     },
     /// A flush completed.
@@ -55,11 +52,11 @@ pub enum Step {
         /// The writes it made durable.
         covers: Vec<RequestId>,
     },
-    /// From here on somebody relies on this being durable.
+    /// From here on, the workload relies on the state with this label being durable.
     Mark(u64),
 }
 
-/// What a workload did to a disk.
+/// A workload's writes, flushes and marks.
 #[derive(Clone)]
 pub struct Recording {
     start: Image,
@@ -79,18 +76,18 @@ impl Recording {
         self.steps.push(step);
     }
 
-    /// Marks that somebody relies on `label` from here on.
+    /// Marks that the workload relies on `label` being durable from here on.
     pub fn mark(&mut self, label: u64) {
         self.push(Step::Mark(label));
     }
 
-    /// Adds a write, for workloads that have no disk under them.
+    /// Adds a write, for workloads without a simulated disk.
     pub fn write(&mut self, blkno: u64, data: Block) {
         let id = RequestId(self.steps.len() as u64);
         self.push(Step::Write { id, host: HostId(0), blkno, data: Rc::new(data) });
     }
 
-    /// Adds a flush that covers every write so far, for workloads that have no disk under them.
+    /// Adds a flush that covers every write so far, for workloads without a simulated disk.
     pub fn flush(&mut self) {
         let written = |step: &Step| match step {
             Step::Write { id, .. } => Some(*id),
@@ -116,14 +113,14 @@ impl Recording {
     }
 }
 
-/// How much is visited.
+/// Limits of the exploration.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Up to so many open writes, every subset of them.
+    /// Up to this many open writes, every subset is visited.
     pub whole_max: u32,
-    /// With more, the subsets that have or lack at most so many.
+    /// With more, only subsets that have or lack at most this many writes.
     pub few: u32,
-    /// Up to so many open writes, every subset with each of its writes torn.
+    /// Up to this many open writes, each write of every subset is also torn.
     pub torn_max: u32,
     /// The sectors of a torn write that reach the disk, as bits.
     pub tears: &'static [u8],
@@ -140,22 +137,22 @@ impl Bounds {
     };
 }
 
-/// A power cut: what of the recording is on the disk.
+/// A power cut: the part of the recording that is on the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cut {
-    /// How many steps were done.
+    /// Number of steps before the cut.
     pub steps: usize,
     /// The open writes that are on the disk, by step.
     pub landed: Vec<usize>,
     /// The open writes that are not.
     pub lost: Vec<usize>,
-    /// One of `landed` that is there in part, and its sectors that are.
+    /// The torn write among `landed`, and the bitmap of its sectors that are on the disk.
     pub torn: Option<(usize, u8)>,
-    /// What somebody relies on.
+    /// The marks before the cut.
     pub acknowledged: Vec<u64>,
 }
 
-/// How much was visited.
+/// Exploration statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Steps after which the power was cut.
@@ -178,13 +175,13 @@ impl fmt::Display for Counts {
     }
 }
 
-/// A power cut after which recovery failed: the earliest; of these one without a torn write, if
-/// there is one, with the fewest writes lost.
+/// The earliest power cut after which recovery failed. Among cuts at that step, prefers one without
+/// a torn write, then the one with the fewest lost writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// The cut.
     pub cut: Cut,
-    /// What the check said.
+    /// The check's error message.
     pub what: String,
     /// The open writes, one line each.
     pub listing: String,
@@ -240,9 +237,9 @@ pub fn explore(
 struct Explorer<'r> {
     recording: &'r Recording,
     bounds: &'r Bounds,
-    /// What is certainly on the disk.
+    /// The durable content.
     base: Image,
-    /// Steps of the writes that may be.
+    /// The steps of the open writes.
     open: Vec<usize>,
     acknowledged: Vec<u64>,
     counts: Counts,
@@ -256,7 +253,7 @@ impl Explorer<'_> {
         }
     }
 
-    /// Moves covered writes, and what they have replaced, from the open ones into the base.
+    /// Moves covered writes into `base`, and drops the open writes that they overwrite.
     fn cover(&mut self, covers: &[RequestId]) {
         let covers: BTreeSet<RequestId> = covers.iter().copied().collect();
         let mut certain = Vec::new();
@@ -278,7 +275,8 @@ impl Explorer<'_> {
         self.open = open;
     }
 
-    /// Visits the disks possible after so many steps; with `newest`, only those that have it.
+    /// Visits the disks possible after `steps` steps. With `newest`, only those that contain that
+    /// write.
     fn visit(
         &mut self,
         steps: usize,
@@ -381,7 +379,7 @@ mod tests {
     use super::{Bounds, subsets};
 
     #[test]
-    fn every_subset_up_to_the_bound_and_the_extremes_beyond() {
+    fn subsets_are_exhaustive_up_to_bound_then_sampled() {
         assert_eq!(subsets(0, &Bounds::USUAL), [Vec::<u32>::new()]);
         assert_eq!(subsets(8, &Bounds::USUAL).len(), 256);
         // 1 + 10 + 45 that have at most two of ten, and as many that lack at most two.

@@ -1,16 +1,16 @@
-//! The deterministic cluster simulator: machines, a disk and a network in virtual time, everything
-//! that can go wrong with them, and the checkers that look for what must not happen.
+//! The deterministic cluster simulator: machines, a disk and a network in virtual time, fault
+//! injection for each, and invariant checkers.
 //!
-//! A run is a pure function of its seed. `docs/internals/testing.md` says what each
-//! layer of tests proves and how to replay a failure.
+//! A run is a pure function of its seed. `docs/internals/testing.md` describes what each layer of
+//! tests proves and how to replay a failure.
 //!
 //! # Architecture invariants
 //!
-//! * No wall clock, no thread, no hash map, no float, no address decides anything.
-//! * Nodes are driven through [`outrider_core::node::Node`] and nothing else; the simulator knows
-//!   no kind of node outside [`scenario`] and [`check`].
-//! * What fails is in one module each ([`sim::disk`], [`sim::net`], [`sim::node`]), and knows nothing of the
-//!   others; only [`sim::world`] knows them all.
+//! * No result depends on a wall clock, a thread, a hash map, a float or an address.
+//! * Nodes are driven only through [`outrider_core::node::Node`]. The simulator is independent of
+//!   concrete node types, which appear in [`scenario`] and [`check`].
+//! * Each component that can fail has its own module ([`sim::disk`], [`sim::net`], [`sim::node`]),
+//!   independent of the others. Only [`sim::world`] combines them.
 
 pub mod check;
 pub mod crash;

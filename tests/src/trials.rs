@@ -1,6 +1,6 @@
-//! How many seeds the random tests try.
+//! Number of seeds for randomized tests.
 
-/// As many as this where somebody waits for them. With `OUTRIDER_TRIALS=20`, 20 times as many.
+/// Returns `usual`, multiplied by the environment variable `OUTRIDER_TRIALS` if it is set.
 #[must_use]
 pub fn trials(usual: u64) -> u64 {
     let times = std::env::var("OUTRIDER_TRIALS").ok();

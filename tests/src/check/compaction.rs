@@ -1,7 +1,5 @@
-//! What is to be seen of compaction from outside: how much of it there was, how it ended, and that
-//! no run was ever merged twice.
-//!
-//! What this module deliberately doesn't know: what the runs hold. Other checkers read that.
+//! Compaction checker: counts compactions by outcome, and checks that no run is merged twice. Other
+//! checkers verify the contents of runs.
 
 use crate::check::Checker;
 use crate::sim::platform::Platform;
@@ -11,30 +9,30 @@ use outrider_core::client::compact::Counters as Done;
 use outrider_core::server::{MergeCounters, Server};
 use std::collections::BTreeMap;
 
-/// Compactions completed by clients, as a demand names them.
+/// Counter of compactions that clients completed.
 pub const COMPLETED: &str = "compactions by clients";
-/// Compactions that clients have begun.
+/// Counter of compactions requested from clients.
 pub const BEGUN: &str = "compactions asked for";
-/// Those given to another because their client was silent.
+/// Counter of compactions reassigned because their client was unresponsive.
 pub const LOST: &str = "compactions lost";
-/// Those that ended with an eviction.
+/// Counter of compactions ended by an eviction.
 pub const EVICTED: &str = "compactions evicted";
-/// Those that ended with a term.
+/// Counter of compactions ended by the end of a term.
 pub const DROPPED: &str = "compactions dropped";
-/// Those that a mount dropped because another server leads, or because it left.
+/// Counter of compactions that a mount dropped because the leader changed or it unmounted.
 pub const ABANDONED: &str = "compactions mounts dropped";
-/// Those that were begun, and ended with a term or with their client.
+/// Counter of compactions interrupted by the end of a term or the loss of their client.
 pub const HALF_WAY: &str = "compactions ended half-way";
-/// Requests that a client refused.
+/// Counter of requests that a client refused.
 pub const REFUSED: &str = "compactions refused";
-/// Results that were not taken.
+/// Counter of results that the leader rejected.
 pub const REJECTED: &str = "compactions rejected";
-/// Results of what had been given to another.
+/// Counter of results for compactions that had been reassigned.
 pub const LATE: &str = "compactions late";
-/// Results of what nobody knew.
+/// Counter of results for compactions unknown to the leader.
 pub const UNKNOWN: &str = "compactions unknown";
 
-/// The checker.
+/// The compaction checker.
 #[derive(Default)]
 pub struct Compactions {
     servers: BTreeMap<(HostId, u32), MergeCounters>,
@@ -47,16 +45,16 @@ impl Checker for Compactions {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let life = (host, world.boots(host));
+        let boot = (host, world.boots(host));
         if let Some(server) = world.guest::<Server<'static>>(host) {
             let counters = server.counters().merging;
-            self.servers.insert(life, counters);
+            self.servers.insert(boot, counters);
             if counters.contradictions > 0 {
-                return Err("what was being merged was merged elsewhere too".to_owned());
+                return Err("a run was an input of two compactions".to_owned());
             }
         }
         if let Some(platform) = world.guest::<Platform>(host) {
-            self.mounts.insert(life, platform.mount.counters().compaction);
+            self.mounts.insert(boot, platform.mount.counters().compaction);
         }
         Ok(())
     }
@@ -70,13 +68,13 @@ impl Checker for Compactions {
             (LOST, servers(|counters| counters.lost)),
             (EVICTED, servers(|counters| counters.evicted)),
             (DROPPED, servers(|counters| counters.dropped)),
-            // Who is evicted may have been silent before: that counts once.
+            // An evicted client may have been unresponsive first. Count it once.
             (HALF_WAY, servers(|counters| counters.dropped + counters.lost.max(counters.evicted))),
             (REFUSED, servers(|counters| counters.refused)),
             (REJECTED, servers(|counters| counters.rejected)),
             (LATE, servers(|counters| counters.late)),
             (UNKNOWN, servers(|counters| counters.unknown)),
-            ("merges given up", servers(|counters| counters.failures)),
+            ("merges failed", servers(|counters| counters.failures)),
             ("blocks merged by mounts", mounts(|counters| counters.blocks)),
             (ABANDONED, mounts(|counters| counters.dropped)),
         ]

@@ -1,4 +1,5 @@
-//! Announced counts are durable, known counts were announced, and all come to the goal.
+//! Replicated counter checker: announced counts are durable, every known count was announced, and
+//! all counts reach the goal.
 
 use crate::check::Checker;
 use crate::scenario::counter::{Counter, GOAL};
@@ -15,7 +16,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// A checker that has seen nothing yet.
+    /// A checker with no observations.
     #[must_use]
     pub fn new() -> Counters {
         Counters::default()
@@ -39,7 +40,7 @@ impl Checker for Counters {
             let announced = self.announced.entry(of).or_default();
             if of == host {
                 if count < *announced {
-                    return Err(format!("{host} is back at {count}, had announced {announced}"));
+                    return Err(format!("{host} regressed to {count} from announced {announced}"));
                 }
                 self.counted += count - *announced;
                 *announced = count;

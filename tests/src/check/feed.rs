@@ -1,12 +1,11 @@
-//! What readers of the feeds of changes are told, on any mount: what they have seen up to a number
-//! that was stable is all there will ever be up to it.
+//! Change feed checker: once any mount has returned a range of a feed as stable, no new entry
+//! appears in that range.
 //!
 //! # Invariants
 //!
-//! * Pages in which nothing else than what a page promises is taken for granted: what stands in the
-//!   part of a feed that was read first by anybody is held against every page of that part whose
-//!   reading began later.
-//! * Readers get on: once faults have stopped, what is stable grows at each of them.
+//! * Only what a page guarantees is assumed. The first read of a range, on any mount, is compared
+//!   with every page of that range whose read began after it completed.
+//! * Readers make progress: once faults have stopped, `stable` advances on every host.
 
 use crate::check::Checker;
 use crate::sim::time::Time;
@@ -18,30 +17,30 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Part of a feed, up to a position, and when its first reading had ended.
+/// A range of a feed: its last position, and the time when its first read completed.
 #[derive(Debug, Clone, Copy)]
 struct Part {
     last: Position,
     read: Time,
 }
 
-/// A feed, as far as anybody has read it.
+/// The part of a feed that any reader has read.
 #[derive(Debug, Default)]
 struct Known {
     /// In order, without gaps.
     parts: Vec<Part>,
-    /// What stood in each when it was read first.
+    /// The entries of each range at its first read.
     entries: BTreeSet<Position>,
 }
 
 impl Known {
-    /// Holds a page against what is known, and learns from it.
+    /// Returns whether a page is consistent with earlier reads, and records any new range.
     fn compare(&mut self, first: Position, begun: Time, ended: Time, page: &Page<'_>) -> bool {
-        let news = |at: &Position| {
+        let is_new = |at: &Position| {
             let part = self.parts.iter().find(|part| *at <= part.last);
             part.is_some_and(|part| part.read <= begun) && !self.entries.contains(at)
         };
-        if page.entries().any(|at| news(&at)) {
+        if page.entries().any(|at| is_new(&at)) {
             return false;
         }
         let next = self.parts.last().map_or(Some(Position::FIRST), |part| part.last.next());
@@ -53,7 +52,7 @@ impl Known {
     }
 }
 
-/// What all readers know.
+/// The observations of all readers.
 #[derive(Debug, Default)]
 pub struct Log {
     feeds: BTreeMap<Feed, Known>,
@@ -64,7 +63,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// A reader on this machine has asked for a page from this position on, and has got it.
+    /// Records a page that a reader on `host` requested from position `first`.
     pub fn read(
         &mut self,
         host: HostId,
@@ -78,11 +77,11 @@ impl Log {
         let sorted = places.is_sorted_by(|a, b| a < b);
         let inside = page.entries().all(|at| first <= at && at <= page.through);
         if !sorted || !inside || page.through.seq > page.stable {
-            self.demand(format!("a page of {feed:?} at {host} is no page: {page:?}"));
+            self.demand(format!("malformed page of {feed:?} at {host}: {page:?}"));
         }
         let known = self.feeds.entry(feed).or_default();
         if !known.compare(first, begun, ended, page) {
-            let what = format!("a page of {feed:?} at {host} has what wasn't there: {page:?}");
+            let what = format!("new entry in stable range of {feed:?} at {host}: {page:?}");
             self.demand(what);
         }
         let stable = self.stable.entry(host).or_default();
@@ -94,18 +93,18 @@ impl Log {
     }
 }
 
-/// Looks at what readers know.
+/// The change feed checker.
 pub struct Feeds {
     log: Rc<RefCell<Log>>,
-    /// What was stable at each reader when faults had stopped.
-    calm: RefCell<Option<BTreeMap<HostId, Seq>>>,
+    /// Each reader's stable sequence number when faults stopped.
+    baseline: RefCell<Option<BTreeMap<HostId, Seq>>>,
 }
 
 impl Feeds {
-    /// A checker of what these readers know.
+    /// A checker of this log.
     #[must_use]
     pub fn new(log: Rc<RefCell<Log>>) -> Feeds {
-        Feeds { log, calm: RefCell::new(None) }
+        Feeds { log, baseline: RefCell::new(None) }
     }
 }
 
@@ -120,18 +119,18 @@ impl Checker for Feeds {
 
     fn unsettled(&self, _: &World) -> Option<String> {
         let log = self.log.borrow();
-        let mut calm = self.calm.borrow_mut();
-        let calm = calm.get_or_insert_with(|| log.stable.clone());
-        let stands = log.stable.iter().find(|(host, stable)| calm.get(host) >= Some(stable));
-        stands.map(|(host, stable)| format!("at {host} no number after {stable} becomes stable"))
+        let mut baseline = self.baseline.borrow_mut();
+        let baseline = baseline.get_or_insert_with(|| log.stable.clone());
+        let stalled = log.stable.iter().find(|(host, stable)| baseline.get(host) >= Some(stable));
+        stalled.map(|(host, stable)| format!("{host}: stable number is stuck at {stable}"))
     }
 
     fn work(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         let most = log.stable.values().max().map_or(0, |stable| stable.0);
         vec![
-            ("pages of feeds", log.pages),
-            ("changes in them", log.entries),
+            ("feed pages", log.pages),
+            ("feed entries", log.entries),
             ("numbers that became stable", most),
         ]
     }

@@ -1,16 +1,13 @@
-//! What leaders owe each other: one acts at a time, what one has confirmed no other destroys, and
-//! the newest root leads to nothing that a loss of power could take.
+//! Leader checker: at most one leader acts at a time, no leader destroys another's confirmed
+//! commit, and the newest root references only durable blocks.
 //!
 //! # Invariants
 //!
-//! * A server whose clock stood still in its term, from when it stood for it on, counts as one that
-//!   may not act, and so does one that took office after its clock had jumped, as it hasn't waited
-//!   for its predecessor's lease: nobody can notice that by itself, and what is done then is
-//!   harmless for another reason, which is what the looks at roots and blocks are about.
-//! * Roots are looked at whenever one of their blocks has changed, so between any two steps of
-//!   nodes.
-//!
-//! What this module deliberately doesn't know: what stands in the trees.
+//! * A server is exempt from the single-leader check if its clock stopped during its term or its
+//!   candidacy. So is a server elected after its clock jumped, because it did not wait out its
+//!   predecessor's lease. A server cannot detect either case. The checks of roots and blocks verify
+//!   that its actions are harmless anyway.
+//! * Roots are checked whenever a root block has changed, so between any two steps of nodes.
 
 use crate::check::Checker;
 use crate::sim::time::Time;
@@ -29,37 +26,37 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Longer than a voter waits for a leader's lease before it takes office.
+/// Longer than a voter waits for the previous leader's lease before it takes over.
 const FOLLOWED: Duration = Duration::from_secs(30);
 
-/// A server's clock, as it was seen at its last step.
+/// A server's clock as observed at its last step.
 #[derive(Debug, Clone, Copy)]
 struct Clock {
     boots: u32,
     seen: (Time, Instant),
-    /// When it was seen to have jumped ahead.
+    /// When a forward jump was last observed.
     jumped: Option<Time>,
-    /// The last term that was seen: of the leader it is, or wants to become.
+    /// The term in which the server last was leader or candidate.
     term: Option<Term>,
-    /// The last in which it served.
+    /// The last term in which it served.
     served: Option<Term>,
-    /// What the server makes of leases in that term is wrong.
+    /// The server's lease accounting in `term` is unreliable.
     wrong: bool,
 }
 
-/// The checker.
+/// The leader checker.
 pub struct Leaders {
     volume: Super,
     clocks: BTreeMap<HostId, Clock>,
     commits: BTreeMap<(HostId, u32), u64>,
     confirmed: (Term, CommitNo),
-    /// The blocks of roots, as they were looked at last.
+    /// The root blocks at the last check.
     known: Vec<Rc<Block>>,
-    /// And how often the device had changed there.
+    /// The disk's change counter for those blocks at the last check.
     changes: Option<u64>,
     roots: u64,
     nodes: u64,
-    /// The last term in which anybody served.
+    /// The last term in which any server served.
     served: Option<Term>,
     failovers: u64,
 }
@@ -82,7 +79,7 @@ impl Leaders {
         }
     }
 
-    /// The term in which this server may act now, if its clock is right.
+    /// The term in which this server may act now, if its clock is reliable.
     fn acts(&self, world: &World, host: HostId) -> Option<Term> {
         let server = world.guest::<Server<'static>>(host)?;
         let clock = self.clocks.get(&host)?;
@@ -93,7 +90,7 @@ impl Leaders {
         (right && world.is_running(host) && !wrong).then_some(term)
     }
 
-    /// Checks that nobody else acts while this server does.
+    /// Checks that no other server acts while this one does.
     fn check_office(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let Some(server) = world.guest::<Server<'static>>(host) else { return Ok(()) };
         let (boots, seen) = (world.boots(host), (world.now(), world.clock(host)));
@@ -110,7 +107,7 @@ impl Leaders {
             self.failovers += u64::from(self.served.is_some());
             self.served = served;
         }
-        // What passed until this step passed in the term of the one before.
+        // The time since the last step belongs to the term observed then.
         clock.wrong |= is_slow(clock.seen, seen);
         clock.seen = seen;
         let term = match server.voter().role() {
@@ -131,7 +128,7 @@ impl Leaders {
         let Some(term) = self.acts(world, host) else { return Ok(()) };
         let other = world.hosts().filter(|other| *other != host);
         match other.filter_map(|other| self.acts(world, other)).next() {
-            Some(other) => Err(format!("{term} and {other} act at once")),
+            Some(other) => Err(format!("leaders of {term} and {other} act concurrently")),
             None => Ok(()),
         }
     }
@@ -181,7 +178,7 @@ impl Leaders {
         trees.into_iter().try_for_each(|tree| self.check_durable(world, tree)).map_err(in_tree)
     }
 
-    /// Checks that no block of this tree would be lost with the power.
+    /// Checks that every block of this tree would survive a power loss.
     fn check_durable(&mut self, world: &World, at: &TreeRoot) -> Result<(), String> {
         if at.height == 0 {
             return Ok(());
@@ -208,16 +205,16 @@ fn blknos() -> impl Iterator<Item = BlockNo> {
     (0..2 * ROOT_PAIRS).map(|at| ROOT_BLKNO.plus(at))
 }
 
-/// Whether a clock stood still between two looks at it: what drift does is far less.
+/// Whether a clock stopped between two observations. Drift is far below the threshold.
 pub(crate) fn is_slow(before: (Time, Instant), after: (Time, Instant)) -> bool {
-    let really = after.0.since(before.0);
-    after.1.since(before.1) < really - really / 200
+    let elapsed = after.0.since(before.0);
+    after.1.since(before.1) < elapsed - elapsed / 200
 }
 
-/// Whether a clock jumped ahead between two looks at it.
+/// Whether a clock jumped forward between two observations.
 fn has_jumped(before: (Time, Instant), after: (Time, Instant)) -> bool {
-    let really = after.0.since(before.0);
-    after.1.since(before.1) > really + really / 200 + Duration::from_millis(1)
+    let elapsed = after.0.since(before.0);
+    after.1.since(before.1) > elapsed + elapsed / 200 + Duration::from_millis(1)
 }
 
 impl Checker for Leaders {
@@ -234,7 +231,7 @@ impl Checker for Leaders {
         vec![
             ("failovers", self.failovers),
             ("commits confirmed", self.commits.values().sum()),
-            ("roots looked at", self.roots),
+            ("roots checked", self.roots),
             ("nodes found durable", self.nodes),
         ]
     }

@@ -1,11 +1,10 @@
-//! What readers of older roots find: all that a root leads to, as long as their pin holds.
+//! Pinned root checker: a reader of an older root finds everything reachable from it while its pin
+//! holds.
 //!
 //! # Invariants
 //!
-//! * A reader whose pin has held finds nothing else than what was there when its root was new.
-//! * Readers come to an end, with a pin or without: once faults have stopped each does again.
-//!
-//! What this module deliberately doesn't know: how they read.
+//! * While its pin holds, a reader finds exactly what the root referenced when it was committed.
+//! * Reads terminate, with or without a pin: once faults have stopped, readers keep finishing them.
 
 use crate::check::Checker;
 use crate::sim::trace::HostId;
@@ -13,17 +12,17 @@ use crate::sim::world::World;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-/// Roots read wholly while they were pinned, as a demand names them.
+/// Counter of roots read completely while pinned.
 pub const WHOLE: &str = "pinned roots read";
-/// Pins that were lost.
+/// Counter of lost pins.
 pub const LOST: &str = "pins lost";
-/// Readings of which a later term made nothing.
-const SUPERSEDED: &str = "readings of terms that were over";
+/// Counter of reads invalidated by a later term.
+const SUPERSEDED: &str = "pinned reads superseded";
 
-/// What readers have found.
+/// The results of readers.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// Roots read wholly.
+    /// Roots read completely.
     pub whole: u64,
     /// Blocks read.
     pub blocks: u64,
@@ -31,13 +30,13 @@ pub struct Log {
     pub refused: u64,
     /// Pins lost.
     pub lost: u64,
-    /// Readings of which a later term made nothing.
+    /// Reads invalidated by a later term.
     pub superseded: u64,
     wrong: Option<String>,
 }
 
 impl Log {
-    /// This must not have been.
+    /// Records a violation.
     pub fn demand(&mut self, what: String) {
         self.wrong.get_or_insert(what);
     }
@@ -47,18 +46,18 @@ impl Log {
     }
 }
 
-/// Looks at what they find.
+/// The pinned root checker.
 pub struct Readers {
     log: Rc<RefCell<Log>>,
-    /// Readings that had ended when faults had stopped.
-    calm: Cell<Option<u64>>,
+    /// Number of finished reads when faults stopped.
+    baseline: Cell<Option<u64>>,
 }
 
 impl Readers {
-    /// A checker of what these readers find.
+    /// A checker of this log.
     #[must_use]
     pub fn new(log: Rc<RefCell<Log>>) -> Readers {
-        Readers { log, calm: Cell::new(None) }
+        Readers { log, baseline: Cell::new(None) }
     }
 }
 
@@ -73,16 +72,16 @@ impl Checker for Readers {
 
     fn unsettled(&self, _: &World) -> Option<String> {
         let ended = self.log.borrow().ended();
-        let calm = self.calm.get().unwrap_or(ended);
-        self.calm.set(Some(calm));
-        (ended < calm + 2).then(|| "readers come to no end".to_owned())
+        let baseline = self.baseline.get().unwrap_or(ended);
+        self.baseline.set(Some(baseline));
+        (ended < baseline + 2).then(|| "readers do not finish".to_owned())
     }
 
     fn work(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         vec![
             (WHOLE, log.whole),
-            ("their blocks", log.blocks),
+            ("pinned blocks read", log.blocks),
             ("pins refused", log.refused),
             (LOST, log.lost),
             (SUPERSEDED, log.superseded),

@@ -1,4 +1,4 @@
-//! What was detected was injected: without damage, nothing is found damaged.
+//! Scrub checker: corruption and I/O errors are detected only if they were injected.
 
 use crate::check::Checker;
 use crate::scenario::scrub::{DAMAGE, GOAL, Scrubber};
@@ -30,11 +30,11 @@ impl Checker for Scrubs {
         let injected: u64 = DAMAGE.iter().map(|fault| world.coverage().count(*fault)).sum();
         let (detected, errors) = (self.sum(|tally| tally.1), self.sum(|tally| tally.2));
         if detected > 0 && injected == 0 {
-            return Err(format!("{host} found damage that nobody has done"));
+            return Err(format!("{host} detected corruption, but none was injected"));
         }
         let failing = [Fault::DiskError, Fault::DiskBadBlock];
         if errors > 0 && failing.iter().all(|fault| world.coverage().count(*fault) == 0) {
-            return Err(format!("a request of {host} failed for no reason"));
+            return Err(format!("{host} got an I/O error, but none was injected"));
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl Checker for Scrubs {
     fn work(&self) -> Vec<(&'static str, u64)> {
         vec![
             ("good reads", self.sum(|tally| tally.0)),
-            ("damage detected", self.sum(|tally| tally.1)),
+            ("corruption detected", self.sum(|tally| tally.1)),
             ("requests failed", self.sum(|tally| tally.2)),
         ]
     }

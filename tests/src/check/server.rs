@@ -1,15 +1,13 @@
-//! What a metadata server must keep, looked at with each commit that a server has confirmed: every
-//! block is in one place, every numbered request happened once or not at all, what was answered is
-//! there, and all runs together, however they were merged, hold the newest versions of what the
-//! transactions wrote.
+//! Metadata server checker, run at each confirmed commit. Every block has exactly one owner, every
+//! numbered request was applied at most once, and every acknowledged request is present. The runs,
+//! however they were compacted, hold the newest version of every item that transactions wrote.
 //!
 //! # Invariants
 //!
-//! * The census is taken of the root a server has confirmed, from the blocks a reader would see
-//!   then.
-//! * A client's record says up to which number its transactions happened. The files' extents and
-//!   the runs that must be there follow from the logged requests up to that number, and from
-//!   nothing else.
+//! * Block accounting ([`Census`]) starts from a confirmed root and uses the disk's current
+//!   content, including cached writes.
+//! * A client's record holds the number of its last applied transaction. The expected file extents
+//!   and runs follow only from the logged requests up to that number.
 
 mod happened;
 
@@ -43,7 +41,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use zerocopy::FromBytes;
 
-/// A transaction as its mount decided on it.
+/// A transaction as its mount built it.
 #[derive(Debug, Clone)]
 struct Planned {
     runs: Vec<Made>,
@@ -51,46 +49,46 @@ struct Planned {
     freed: Vec<(u64, u64)>,
 }
 
-/// What the mounts have asked, and what they were told.
+/// The requests of all mounts and the replies to them.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// How long a mount that was heard may go on.
+    /// The length of a mount's lease.
     lease: Duration,
     planned: BTreeMap<(ClientId, u64), Planned>,
     answered: BTreeMap<ClientId, u64>,
     loans: BTreeMap<ClientId, u64>,
     parted: BTreeSet<ClientId>,
-    /// Clients that write no more: they have said so, or are cut off from the device.
+    /// Clients that can no longer write: they have declared so, or are fenced from the device.
     gone: BTreeSet<ClientId>,
     nonces: BTreeMap<ClientId, [u8; 16]>,
-    /// In which life of its machine each client is, or was.
+    /// The boot count of each client's machine when the client joined.
     lives: BTreeMap<ClientId, u32>,
     clients_max: ClientId,
-    /// The transaction that was opened when one was recorded: what gives runs their order.
+    /// The sequence number opened when each transaction was recorded. It orders the runs.
     opened: BTreeMap<(ClientId, u64), Seq>,
     numbers: [BTreeSet<(u64, u64)>; 2],
     seqs: BTreeSet<u64>,
     stable: Seq,
     refusals: u64,
-    /// What each client is lent and has not used, as far as it knows.
+    /// Each client's unused loans, as the client sees them.
     lent: BTreeMap<ClientId, Vec<(u64, u64)>>,
-    /// The newest manifest that each lock was left with: the newest that was told of until then
-    /// by the leader it was given back to, or by one before. Mounts that still have their leases
-    /// from a leader that was stopped know nothing of what its successor does, which does nothing
-    /// to what they hold.
+    /// The oldest manifest that the next grant of each lock may carry: the newest one announced, by
+    /// the time of the release, by the leader that received it or by an earlier leader. Later terms
+    /// do not count. Mounts that still hold leases from a paused leader cannot see its successor's
+    /// commits, which do not touch what they have locked.
     left: BTreeMap<LockName, CommitNo>,
-    /// The newest manifest that the leader of each term has told anybody of.
+    /// The newest manifest that the leader of each term has announced to any mount.
     told: BTreeMap<Term, CommitNo>,
-    /// In whose term each nameless inode came to be; their numbers count from 1.
+    /// The term in which each orphan inode was created. Inode numbers start at 1.
     inos: Vec<Term>,
-    /// Who was told that nobody else uses an inode, since this was looked at.
+    /// Replies since the last check that no other client uses an inode: recipient and inode.
     claims: Vec<(ClientId, u64)>,
     grants: u64,
     evicted: u64,
     evicted_now: Option<ClientId>,
-    /// Something was granted in the last step with a manifest that is too old: by a leader that
-    /// others have followed, or in a message that had waited while the mount stood still. What is
-    /// wrong with it, unless the mount's lease was over.
+    /// Describes a grant in the last step whose manifest was too old: from a deposed leader, or in
+    /// a message delayed while the mount was paused. It is a violation unless the mount's lease had
+    /// expired.
     granted_late: Option<String>,
     orphans: u64,
     /// Locks that were reported to a new server.
@@ -99,13 +97,13 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log of mounts that may go on for so long when they were heard.
+    /// A log for mounts with this lease length.
     #[must_use]
     pub fn of_lease(lease: Duration) -> Log {
         Log { lease, ..Log::default() }
     }
 
-    /// What stands in each 16 bytes of a block that a transaction wrote.
+    /// The 16-byte pattern that fills a block written by this transaction.
     #[must_use]
     pub fn stamp(client: ClientId, number: u64) -> [u8; 16] {
         let mut stamp = [0; 16];
@@ -114,20 +112,20 @@ impl Log {
         stamp
     }
 
-    /// Takes note of what is wrong first.
+    /// Records a violation unless `holds`. Only the first is kept.
     pub fn demand(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if !holds && self.wrong.is_none() {
             self.wrong = Some(what());
         }
     }
 
-    /// In which life of its machine a client is, or was, if it was ever welcomed.
+    /// The boot count of the client's machine when it joined, if it ever did.
     #[must_use]
     pub fn life(&self, client: ClientId) -> Option<u32> {
         self.lives.get(&client).copied()
     }
 
-    /// A mount was welcomed, in this life of its machine.
+    /// Records that a mount joined, during this boot of its machine.
     pub fn greeted(&mut self, client: ClientId, nonce: [u8; 16], boots: u32) {
         self.lives.insert(client, boots);
         match self.nonces.get(&client) {
@@ -142,24 +140,24 @@ impl Log {
         }
     }
 
-    /// A mount has heard that it was evicted.
+    /// Records that a mount learned of its eviction.
     pub fn evicted(&mut self, client: ClientId) {
         self.evicted += 1;
         self.evicted_now = Some(client);
     }
 
-    /// What a client is lent now, and has not used.
+    /// Records a client's current unused loans.
     pub fn has<'e>(&mut self, client: ClientId, extents: impl Iterator<Item = &'e (u64, u64)>) {
         self.lent.insert(client, extents.copied().collect());
     }
 
-    /// The leader of this term has told somebody of this manifest.
+    /// Records that the leader of this term announced this manifest to a mount.
     pub fn saw(&mut self, term: Term, root: CommitNo) {
         let told = self.told.entry(term).or_default();
         *told = root.max(*told);
     }
 
-    /// A lock is given back to the leader of this term.
+    /// Records the release of a lock to the leader of this term.
     pub fn released(&mut self, name: LockName, term: Term) {
         let told = self.told.range(..=term).map(|(_, root)| *root).max().unwrap_or_default();
         let left = self.left.entry(name).or_default();
@@ -171,31 +169,31 @@ impl Log {
         self.grants += 1;
         let left = self.left.get(&name).copied().unwrap_or_default();
         if root < left {
-            let what = format!("{name} was granted in {term} with {root}, left with {left}");
+            let what = format!("{name} was granted in {term} with {root}, released at {left}");
             self.granted_late = Some(what);
         }
     }
 
-    /// A new nameless inode, in this term.
+    /// Creates an orphan inode in this term and returns its number.
     pub fn nameless(&mut self, term: Term) -> u64 {
         self.inos.push(term);
         self.inos.len() as u64
     }
 
-    /// Some of the nameless inodes that a mount can know of which has heard of no later term.
+    /// A random number of the most recent orphan inodes that a mount in `term` can know of.
     pub fn some_inos(&self, term: Term, entropy: &mut Rng) -> Vec<u64> {
         let known = (1..).zip(&self.inos).filter(|(_, made)| **made <= term).map(|(ino, _)| ino);
         let known: Vec<u64> = known.collect();
         known[known.len().saturating_sub(entropy.within(1..=64) as usize)..].to_vec()
     }
 
-    /// A client was told that nobody else uses this inode.
+    /// Records a reply to `asker` that no other client uses this inode.
     pub fn unused(&mut self, asker: ClientId, ino: u64) {
         self.orphans += 1;
         self.claims.push((asker, ino));
     }
 
-    /// A transaction will be sent.
+    /// Records a transaction before it is sent.
     pub fn plan(
         &mut self,
         client: ClientId,
@@ -232,7 +230,7 @@ impl Log {
         self.stable = self.stable.max(stable);
     }
 
-    /// A transaction was recorded when this one was opened.
+    /// Records the sequence number that was opened when transaction `number` was recorded.
     pub fn recorded(&mut self, client: ClientId, number: u64, opened: Seq) {
         self.opened.insert((client, number), opened);
     }
@@ -259,7 +257,7 @@ impl Log {
         self.parted.insert(client);
     }
 
-    /// From now on the client writes no more, and nothing of it is under way.
+    /// Records that the client writes no more and has no I/O in flight.
     pub fn gone(&mut self, client: ClientId) {
         self.gone.insert(client);
     }
@@ -272,50 +270,50 @@ impl Log {
     }
 }
 
-/// The checker.
+/// The metadata server checker.
 pub struct Servers {
     log: Rc<RefCell<Log>>,
     seen: BTreeMap<(HostId, u32), Counters>,
     confirmed: (Term, CommitNo),
     history: BTreeMap<CommitNo, Term>,
     censuses: u64,
-    /// Reads all items, now and then: runs were merged since, or a server was started.
+    /// Reads all items after a compaction, and periodically otherwise.
     reader: Reader,
     happened: Happened,
-    /// Runs, as they were read last.
+    /// The runs at the last full read.
     read: BTreeSet<u64>,
     readings: u64,
     items_read: u64,
     leases: BTreeMap<HostId, Lease>,
-    /// Clients that were evicted, as their records said last.
+    /// Evicted clients, with the last observed state of their records.
     out: BTreeMap<ClientId, Out>,
-    /// Those of them whose records are there no more.
+    /// Number of evicted clients whose records have been removed.
     proven: u64,
 }
 
-/// What the record of an evicted client says.
+/// The state in an evicted client's record.
 #[derive(Debug, Clone, Copy)]
 struct Out {
     /// Its last transaction.
     transaction: u64,
-    /// What that one opened.
+    /// The sequence number that this transaction opened.
     opened: Option<Seq>,
-    /// The record is still there.
+    /// The record still exists.
     there: bool,
 }
 
-/// What is known of a mount's lease, as time really passes. Its own clock may have stood still.
+/// A mount's lease in simulator time, because the mount's own clock may have stopped.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     boots: u32,
-    /// The question under way, on the mount's clock, and when that was.
+    /// When the pending renewal was sent: on the mount's clock, and in simulator time.
     asked: (Instant, Time),
-    /// When the question was made that it counts from.
+    /// When the renewal that began the current lease was sent.
     from: Option<Time>,
 }
 
 impl Servers {
-    /// A checker of what is logged there.
+    /// A checker of this log.
     #[must_use]
     pub fn new(log: Rc<RefCell<Log>>) -> Servers {
         let confirmed = (Term::NONE, CommitNo(0));
@@ -337,13 +335,12 @@ impl Servers {
         }
     }
 
-    /// Keeps what is known of evicted clients, and checks that none is given up without proof that
-    /// it writes no more.
+    /// Tracks evicted clients, and checks that no record is removed before its client is fenced.
     fn check_evicted(&mut self, census: &Census<'_>) -> Result<(), String> {
         for (client, out) in &mut self.out {
             let gone = !census.clients.contains_key(client);
             if gone && out.there && !self.log.borrow().gone.contains(client) {
-                return Err(format!("client {client} was given up, and nothing proves it gone"));
+                return Err(format!("client {client} was removed before it was fenced"));
             }
             self.proven += u64::from(gone && out.there);
             out.there = !gone;
@@ -356,7 +353,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Checks that what mounts hold during their leases goes together.
+    /// Checks that mounts with valid leases hold only compatible locks.
     fn check_locks(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let Some(mount) = world.guest::<Mount>(host) else { return Ok(()) };
         let now = world.now();
@@ -383,14 +380,15 @@ impl Servers {
         if let Some(what) = granted_late.filter(|_| is_live(&lease, host)) {
             return Err(what);
         }
-        let (counts_from, under_way) = mount.renewals();
-        // If leader and mount both stood still with their clocks, while another came to lead, one
-        // goes on to renew the other's lease. That this leader acts at all isn't looked at here.
-        let is_followed = mount.term() < self.confirmed.0;
-        if lease.asked.0 == counts_from && counts_from != Instant(0) && !is_followed {
+        let (counts_from, pending) = mount.renewals();
+        // If a leader and a mount were both paused with their clocks while another server took
+        // over, the old leader goes on renewing the mount's lease. This check ignores such
+        // renewals.
+        let is_deposed = mount.term() < self.confirmed.0;
+        if lease.asked.0 == counts_from && counts_from != Instant(0) && !is_deposed {
             lease.from = Some(lease.asked.1);
         }
-        if let Some(asked) = under_way.filter(|asked| *asked != lease.asked.0) {
+        if let Some(asked) = pending.filter(|asked| *asked != lease.asked.0) {
             lease.asked = (asked, now);
         }
         self.leases.insert(host, lease);
@@ -428,13 +426,13 @@ impl Servers {
         for (client, answered) in &log.answered {
             let there = census.clients.get(client).map(|record| record.transaction.get());
             if there.is_some_and(|there| there < *answered) {
-                return Err(format!("client {client} was answered {answered}, has {there:?}"));
+                return Err(format!("client {client}: acked {answered}, record has {there:?}"));
             }
         }
         for (client, loans) in &log.loans {
             let there = census.clients.get(client).map(|record| record.loan.get());
             if there.is_some_and(|there| there < *loans) {
-                return Err(format!("client {client} was lent {loans}, has {there:?}"));
+                return Err(format!("client {client}: acked loan {loans}, record has {there:?}"));
             }
         }
         for (client, _) in census.clients.iter().filter(|(_, record)| is_out(record)) {
@@ -442,7 +440,7 @@ impl Servers {
             let lent = log.lent.get(client).into_iter().flatten();
             for blkno in lent.flat_map(|&(start, len)| start..start + len) {
                 if !kept.iter().any(|extent| (extent.start().0..extent.end().0).contains(&blkno)) {
-                    return Err(format!("block {blkno} of {client}, evicted, is not kept back"));
+                    return Err(format!("block {blkno} of evicted {client} is not quarantined"));
                 }
             }
         }
@@ -456,14 +454,15 @@ impl Servers {
             let before = ids.range(..(run + 1, 0)).next_back();
             before.is_some_and(|(start, len)| start + len > run)
         };
-        let is_strange = |run: &&u64| !self.happened.is_recorded(**run) && lent(**run);
-        if let Some(run) = census.runs.keys().find(is_strange) {
-            return Err(format!("run {run} should not be there"));
+        let is_unexpected = |run: &&u64| !self.happened.is_recorded(**run) && lent(**run);
+        if let Some(run) = census.runs.keys().find(is_unexpected) {
+            return Err(format!("run {run} belongs to no applied transaction"));
         }
         census.files(self.happened.files())?;
         census.writes()?;
         drop(log);
-        // What only came is read when something has gone too.
+        // Read all items when a run has been removed. Runs that were only added are covered then,
+        // or by the periodic read.
         let is_gone = |run: &u64| !census.runs.contains_key(run);
         if self.read.iter().any(is_gone) || self.censuses.is_multiple_of(16) {
             self.read = census.runs.keys().copied().collect();
@@ -472,18 +471,18 @@ impl Servers {
         Ok(())
     }
 
-    /// Takes note of the transactions that have happened by now.
+    /// Records the transactions that have been applied by now.
     fn add_happened(&mut self, log: &mut Log, census: &Census<'_>) -> Result<(), String> {
         let mut later = BTreeMap::new();
         for ((client, number), planned) in std::mem::take(&mut log.planned) {
-            // Whoever has no record any more, and was not evicted, has left after its last
-            // transaction, answered.
+            // A client that has no record and was not evicted has unmounted, after its last
+            // transaction was acknowledged.
             let out = self.out.get(&client);
             let there = census.clients.get(&client).map(|record| record.transaction.get());
             let done = there.or(out.map(|out| out.transaction)).unwrap_or(u64::MAX);
             let last = self.happened.last(client);
             if done < last {
-                return Err(format!("transaction {last} of {client} has not happened any more"));
+                return Err(format!("applied transaction {last} of {client} was rolled back"));
             }
             if number > done {
                 later.insert((client, number), planned);
@@ -492,14 +491,14 @@ impl Servers {
             let opened = log.opened.remove(&(client, number));
             let opened = opened.or_else(|| census.opened.get(&client).copied());
             let opened = opened.or_else(|| out.and_then(|out| out.opened));
-            let opened = opened.ok_or(format!("nobody knows when {client} was answered"))?;
+            let opened = opened.ok_or(format!("transaction of {client} has no sequence number"))?;
             self.happened.add(client, number, opened, &planned);
         }
         log.planned = later;
         Ok(())
     }
 
-    /// All items that can be read are those that were written last.
+    /// Checks that the readable items are exactly the newest versions written.
     fn compare(&mut self, world: &World, root: &Root) -> Result<(), String> {
         let expected = self.happened.items();
         let found = self.reader.read(world, root)?;
@@ -508,7 +507,7 @@ impl Servers {
         let differs = |(key, stored): (&KeyBytes, &Vec<u8>)| expected.get(key) != Some(&stored);
         if let Some((key, _)) = found.iter().find(|item| differs(*item)) {
             let known = expected.contains_key(key);
-            return Err(format!("{key:?} has a version that is not the newest, known: {known}"));
+            return Err(format!("{key:?} is not at its newest version; key expected: {known}"));
         }
         match expected.keys().find(|key| !found.contains_key(**key)) {
             Some(key) => Err(format!("{key:?} is lost")),
@@ -522,24 +521,24 @@ fn is_out(record: &ClientRecord) -> bool {
     record.state == ClientState::Evicted as u8
 }
 
-/// Whether two mounts may hold a lock like this.
+/// Whether two mounts may hold one lock in these modes.
 fn goes(one: Mode, other: Mode) -> bool {
     one == other && matches!(one, Mode::Read | Mode::WriteOnly)
 }
 
 struct Census<'w> {
     world: &'w World,
-    /// Whose each block is, as an index of `names`; the first of them is nobody's.
+    /// The owner of each block, as an index into `names`. Index 0 means no owner.
     owners: Vec<u8>,
     names: Vec<&'static str>,
     clients: BTreeMap<ClientId, ClientRecord>,
-    /// What each client's last answered transaction opened.
+    /// The sequence number that each client's last acknowledged transaction opened.
     opened: BTreeMap<ClientId, Seq>,
     runs: BTreeMap<u64, Extent>,
     level_runs: [u64; LEVELS],
     /// Level and greatest key of the last run.
     last_run: Option<(u8, KeyBytes)>,
-    /// What is lent to each client, or quarantined on account of it.
+    /// The extents lent to each client or quarantined for it.
     kept: BTreeMap<ClientId, Vec<Extent>>,
 }
 
@@ -550,7 +549,7 @@ impl<'w> Census<'w> {
         Census {
             world,
             owners: vec![0; BLOCKS as usize],
-            names: vec!["nobody"],
+            names: vec!["no owner"],
             clients: BTreeMap::new(),
             opened: BTreeMap::new(),
             runs: BTreeMap::new(),
@@ -607,31 +606,31 @@ impl<'w> Census<'w> {
         Ok(())
     }
 
-    /// Looks at all that a root leads to.
+    /// Accounts for every block reachable from a root.
     fn take(&mut self, root: &Root) -> Result<(), String> {
         let fields = root.fields();
         let mut free = BTreeMap::new();
         self.tree(&fields.free_by_block, &mut |census, key, value| {
-            let key = BlockKey::ref_from_bytes(key).map_err(|_| "a key")?;
-            let length = Length::ref_from_bytes(value).map_err(|_| "a length")?;
+            let key = BlockKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
+            let length = Length::ref_from_bytes(value).map_err(|_| "malformed length")?;
             let found = extent(key.last, length, BLOCKS).map_err(|what| format!("{what:?}"))?;
             free.insert(found.start(), found.len());
             census.add(found, "free space")
         })?;
         self.tree(&fields.free_by_length, &mut |_, key, _| {
-            let key = LengthKey::ref_from_bytes(key).map_err(|_| "a key")?;
+            let key = LengthKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let found = key.extent(BLOCKS).map_err(|what| format!("{what:?}"))?;
             match free.get(&found.start()) == Some(&found.len()) {
                 true => Ok(()),
-                false => Err(format!("{found:?} is free by length only")),
+                false => Err(format!("{found:?} is only in the by-length free tree")),
             }
         })?;
         if free.values().sum::<u64>() != fields.free_blocks.get() {
             return Err("the count of free blocks is wrong".to_owned());
         }
         self.tree(&fields.loans, &mut |census, key, value| {
-            let key = LoanKey::ref_from_bytes(key).map_err(|_| "a key")?;
-            let pool = Pool::parse(key.pool).map_err(|_| "a pool")?;
+            let key = LoanKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
+            let pool = Pool::parse(key.pool).map_err(|_| "unknown pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
@@ -643,19 +642,19 @@ impl<'w> Census<'w> {
         })?;
         self.tree(&fields.freed, &mut |census, _, value| {
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
-            extents.iter().try_for_each(|extent| census.add(*extent, "what was freed"))
+            extents.iter().try_for_each(|extent| census.add(*extent, "the freed list"))
         })?;
         self.tree(&fields.quarantine, &mut |census, key, value| {
-            let key = QuarantineKey::ref_from_bytes(key).map_err(|_| "a key")?;
+            let key = QuarantineKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             if key.kind == OwnerKind::Client as u8 {
                 census.keep(ClientId(key.owner.get()), extents);
             }
-            extents.iter().try_for_each(|extent| census.add(*extent, "what waits"))
+            extents.iter().try_for_each(|extent| census.add(*extent, "the quarantine"))
         })?;
         self.tree(&fields.manifest, &mut |census, key, value| {
-            let key = ManifestKey::ref_from_bytes(key).map_err(|_| "a key")?;
-            let entry = ManifestEntry::ref_from_bytes(value).map_err(|_| "an entry")?;
+            let key = ManifestKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
+            let entry = ManifestEntry::ref_from_bytes(value).map_err(|_| "malformed entry")?;
             let (first, last) = entry.range().ok_or("a run without items")?;
             let before = census.last_run.replace((key.level, last));
             if key.level > 0
@@ -665,15 +664,15 @@ impl<'w> Census<'w> {
             }
             census.level_runs[usize::from(key.level)] += 1;
             if census.runs.insert(entry.run.get(), entry.extent()).is_some() {
-                return Err(format!("run {} is there twice", entry.run()));
+                return Err(format!("run {} is in the manifest twice", entry.run()));
             }
             census.add(entry.extent(), "a run")
         })?;
         if fields.level_runs.map(|runs| runs.get()) != self.level_runs {
-            return Err(format!("the root counts other runs than {:?}", self.level_runs));
+            return Err(format!("the root's run counts differ from {:?}", self.level_runs));
         }
         self.tree(&fields.clients, &mut |census, key, value| {
-            let key = ClientKey::ref_from_bytes(key).map_err(|_| "a key")?;
+            let key = ClientKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             if key.part == ClientPart::TransactionAnswer as u8
                 && let Ok(ServerAnswer::Transaction(done)) =
                     ServerAnswer::parse(Kind::Transaction, value)
@@ -681,7 +680,8 @@ impl<'w> Census<'w> {
                 census.opened.insert(ClientId(key.client.get()), done.seq_next);
             }
             if key.part == ClientPart::Client as u8 {
-                let record = ClientRecord::read_from_bytes(value).map_err(|_| "a record")?;
+                let record =
+                    ClientRecord::read_from_bytes(value).map_err(|_| "malformed record")?;
                 let twin = census.clients.iter().find(|(_, other)| other.nonce == record.nonce);
                 if let Some((twin, _)) = twin {
                     return Err(format!("{twin} and {} have drawn the same nonce", key.client));
@@ -698,7 +698,8 @@ impl<'w> Census<'w> {
         root.reserve().iter().try_for_each(|extent| self.add(*extent, "the commit reserve"))
     }
 
-    /// What may still be written, by whomever, belongs to nobody else: a late write is harmless.
+    /// Checks that every write that can still land targets its writer's own space or quarantined
+    /// space, so that a late write is harmless.
     fn writes(&self) -> Result<(), String> {
         let inside = FIRST_BLKNO.0..spare_blkno(BLOCKS).0;
         let writes = self.world.disk().writes().filter(|(_, blkno)| inside.contains(&blkno.0));
@@ -708,14 +709,14 @@ impl<'w> Census<'w> {
                 true => &["the commit reserve", "a takeover reserve"],
                 false => &["a loan"],
             };
-            if owner != "what waits" && !lent.contains(&owner) {
+            if owner != "the quarantine" && !lent.contains(&owner) {
                 return Err(format!("{host} may still write block {blkno}, {owner}"));
             }
         }
         Ok(())
     }
 
-    /// What is left must be the files', all of it.
+    /// Checks that the remaining blocks are exactly the files' blocks.
     fn files(&mut self, files: &[i32]) -> Result<(), String> {
         for (blkno, uses) in (0..).zip(files) {
             match uses {
@@ -749,14 +750,18 @@ impl Checker for Servers {
             return Ok(());
         }
         let Some(root) = server.store().root().copied() else { return Ok(()) };
-        // A leader that was stopped after it had looked for claims confirms late what its successor
-        // has read. So commits may be confirmed out of order, but they are one history.
+        // A leader that is paused after checking for rival claims later confirms a commit that its
+        // successor has already read. Commits can therefore be confirmed out of order, but they
+        // must form one history.
         let (term, commit) = root.rank();
         let before = self.history.range(..commit).next_back().is_some_and(|(_, of)| *of > term);
         let after =
             self.history.range(commit..).next().is_some_and(|(at, of)| *at == commit || *of < term);
         if before || after {
-            return Err(format!("{term} has confirmed {commit}, against {:?}", self.confirmed));
+            return Err(format!(
+                "{term} confirmed {commit}, which conflicts with {:?}",
+                self.confirmed
+            ));
         }
         self.history.insert(commit, term);
         if root.rank() < self.confirmed {
@@ -807,7 +812,7 @@ impl Checker for Servers {
             ("farewells answered", log.parted.len() as u64),
             ("refusals", log.refusals),
             ("evictions begun", sum(|counters| counters.evictions)),
-            ("evictions heard of", log.evicted),
+            ("evictions seen by clients", log.evicted),
             ("evicted clients proven gone", self.proven),
             ("locks granted", log.grants),
             ("locks reported", log.reported),
@@ -823,7 +828,7 @@ mod tests {
     use outrider_core::lock::LockName;
 
     #[test]
-    fn a_manifest_must_be_as_new_as_what_the_lock_was_left_with() {
+    fn grant_with_manifest_older_than_release_is_flagged() {
         let (before, after) = (Term::new(1, 0), Term::new(2, 0));
         let granted = |log: &mut Log, term, root| {
             log.granted(LockName::RENAME, term, CommitNo(root));
@@ -833,15 +838,15 @@ mod tests {
         log.saw(before, CommitNo(5));
         log.released(LockName::RENAME, before);
         assert!(granted(&mut log, before, 4) && !granted(&mut log, before, 5));
-        assert!(granted(&mut log, after, 4), "what was left to one leader is left to the next");
-        // Mounts of a leader that was stopped hand a lock on, of which its successor knows nothing.
+        assert!(granted(&mut log, after, 4), "a release also binds the next leader");
+        // Mounts of a paused leader pass a lock on without the successor's knowledge.
         log.saw(after, CommitNo(9));
         log.released(LockName::RENAME, before);
         assert!(!granted(&mut log, before, 5));
-        // Once it was handed on by the successor, the other may not.
+        // Once the successor has passed the lock on, the old leader must not grant it.
         log.released(LockName::RENAME, after);
         assert!(granted(&mut log, before, 5) && !granted(&mut log, after, 9));
         log.released(LockName::RENAME, before);
-        assert!(granted(&mut log, before, 5), "nothing is forgotten");
+        assert!(granted(&mut log, before, 5), "the minimum manifest never decreases");
     }
 }

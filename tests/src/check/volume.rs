@@ -1,12 +1,9 @@
-//! The volume that a cluster leaves: every block is in one place, and everything that refers to
-//! something finds it there.
+//! Volume checker: runs the consistency check on the volume that a cluster leaves.
 //!
 //! # Invariants
 //!
-//! * Once all has settled, the check of the volume finds nothing but what a crash may tear.
-//! * No replay has found a journal damaged.
-//!
-//! What this module deliberately doesn't know: what the files should hold.
+//! * Once the cluster has settled, the check finds nothing except blocks that a crash may tear.
+//! * No replay has found a corrupt journal.
 
 use crate::check::Checker;
 use crate::crash::recovery::first_wrong;
@@ -19,7 +16,7 @@ use outrider_core::server::Server;
 pub struct Volumes {
     volume: Super,
     checked: u64,
-    /// By the servers that ran at the end.
+    /// Transactions replayed by the servers that were running at the end.
     replayed: u64,
 }
 

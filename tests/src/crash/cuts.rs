@@ -1,6 +1,4 @@
-//! Power cuts in workloads, and in the recoveries from them.
-//!
-//! What this module deliberately doesn't know: what an operation does.
+//! Power cuts during workloads, and during recovery from them.
 
 use super::recovery::{Recoveries, record};
 use super::workload::{Act, Beginning, Recorded};
@@ -8,11 +6,11 @@ use super::{Bounds, Counts, Cut, Recording, explore};
 use crate::sim::disk_image::Image;
 use std::fmt;
 
-/// Losses of power before the workload's machines boot, and before those that recover.
+/// Number of power losses before the first recovery, and before the second.
 const FIRST: u8 = 3;
 const SECOND: u8 = 4;
 
-/// How much was looked at.
+/// Exploration statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Totals {
     /// Workloads.
@@ -23,7 +21,7 @@ pub struct Totals {
     pub recoveries: u64,
     /// Power cuts in those.
     pub cuts_in_recovery: Counts,
-    /// Recoveries that had to be made: those that read something no other has.
+    /// Recoveries actually run, because they read data that no earlier one had.
     pub made: u64,
 }
 
@@ -41,12 +39,12 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Totals { workloads, cuts, recoveries, cuts_in_recovery, made } = self;
         writeln!(f, "{workloads} workloads: {cuts}")?;
-        writeln!(f, "{recoveries} recoveries cut off: {cuts_in_recovery}")?;
-        write!(f, "{made} recoveries that read something new")
+        writeln!(f, "{recoveries} recoveries interrupted: {cuts_in_recovery}")?;
+        write!(f, "{made} distinct recoveries run")
     }
 }
 
-/// Cuts workloads off, and recovers.
+/// Interrupts workloads with power cuts, and checks recovery.
 pub struct Cuts {
     beginning: Beginning,
     first: Recoveries,
@@ -55,18 +53,18 @@ pub struct Cuts {
 }
 
 impl Cuts {
-    /// Makes the volume on which workloads begin.
+    /// Creates the volume on which workloads begin.
     ///
     /// # Errors
     ///
-    /// What keeps it from being made.
+    /// If the volume cannot be created.
     pub fn new() -> Result<Cuts, String> {
         let beginning = Beginning::new()?;
         let [first, second] = [FIRST, SECOND].map(|at| Recoveries::new(*beginning.volume(), at));
         Ok(Cuts { beginning, first, second, totals: Totals::default() })
     }
 
-    /// How much was looked at so far.
+    /// The statistics so far.
     #[must_use]
     pub fn totals(&self) -> Totals {
         Totals { made: self.first.made() + self.second.made(), ..self.totals }
@@ -76,7 +74,7 @@ impl Cuts {
     ///
     /// # Errors
     ///
-    /// The smallest cut after which something is wrong.
+    /// The smallest cut after which recovery is incorrect.
     pub fn of_workload(&mut self, acts: &[Act], bounds: &Bounds) -> Result<(), String> {
         let recorded = self.beginning.record(acts)?;
         let counts = explore(recorded.recording(), bounds, |cut, image| {
@@ -88,14 +86,13 @@ impl Cuts {
         Ok(())
     }
 
-    /// Records a workload; of every power cut in it that leaves whole blocks, and is not recovered
-    /// from as an earlier one is, records the recovery; and recovers from every power cut in that.
-    /// What the recovery has found must be there after each, acknowledged or not: somebody may have
-    /// seen it.
+    /// Records a workload, then the recovery from each distinct power cut without torn blocks, and
+    /// recovers from every power cut in those recoveries. The state that the first recovery found
+    /// must survive even if it was not acknowledged, because a user may have seen it.
     ///
     /// # Errors
     ///
-    /// The smallest cut after which something is wrong.
+    /// The smallest cut after which recovery is incorrect.
     pub fn of_recoveries(&mut self, acts: &[Act], bounds: &Bounds) -> Result<(), String> {
         let recorded = self.beginning.record(acts)?;
         let whole = Bounds { tears: &[], ..*bounds };
@@ -140,7 +137,7 @@ fn torn(cut: &Cut, recording: &Recording) -> Option<u64> {
     cut.torn.and_then(|(step, _)| recording.blkno(step))
 }
 
-/// How many operations must be there.
+/// Number of operations that must be durable at this cut.
 fn least(cut: &Cut) -> usize {
     cut.acknowledged.last().map_or(0, |acts| *acts as usize)
 }

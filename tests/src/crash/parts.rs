@@ -1,6 +1,4 @@
-//! The metadata blocks of a volume, each with what it is part of: what there is to be damaged.
-//!
-//! What this module deliberately doesn't know: what damage does.
+//! The metadata blocks of a volume, by structure: the targets of corruption tests.
 
 use crate::sim::disk_image::Image;
 use outrider_core::format::block::{Magic, Volume, header, seal};
@@ -15,7 +13,7 @@ use outrider_core::format::{Block, BlockNo};
 use std::rc::Rc;
 use zerocopy::FromBytes;
 
-/// What a block is part of.
+/// The structure that a block belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     /// The super block.
@@ -53,7 +51,7 @@ impl Part {
         }
     }
 
-    /// Whether what refers to such a block says which version of it is meant.
+    /// Whether a reference to such a block includes the expected version.
     #[must_use]
     pub fn has_version(self) -> bool {
         match self {
@@ -62,7 +60,7 @@ impl Part {
         }
     }
 
-    /// What the checksums of such blocks are made with.
+    /// The checksum parameters of such blocks.
     #[must_use]
     pub fn volume(self, volume: &Super) -> Volume {
         match self {
@@ -72,17 +70,17 @@ impl Part {
     }
 }
 
-/// A block, and what it is part of.
+/// A metadata block and its structure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// What it is part of.
+    /// The structure.
     pub part: Part,
-    /// Where it stands.
+    /// The block number.
     pub blkno: BlockNo,
 }
 
 impl Place {
-    /// Changes the block, and closes it again as if it were meant so.
+    /// Modifies the block and reseals it with a valid checksum.
     pub fn forge(&self, image: &mut Image, volume: &Super, change: impl FnOnce(&mut Block)) {
         let mut block = Block(image.block(self.blkno.0).0);
         let seq = header(&block).seq.get();
@@ -103,7 +101,7 @@ pub fn newest(image: &Image, volume: &Super) -> Option<(BlockNo, Root)> {
     (0..2 * ROOT_PAIRS).filter_map(at).max_by_key(|(_, root)| root.rank())
 }
 
-/// All metadata blocks of a sound volume.
+/// All metadata blocks of a consistent volume.
 #[must_use]
 pub fn parts(image: &Image, volume: &Super) -> Vec<Place> {
     let mut places = vec![

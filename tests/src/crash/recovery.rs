@@ -1,18 +1,16 @@
-//! Recovery of a disk that a power cut has left: it is checked, then mounted and looked at.
+//! Recovery of a disk after a power cut: check it, mount it and read every file.
 //!
 //! ```text
-//!   image --> check --> boot a server and a mount --> look at every file --> Recovered
+//!   image --> check --> boot a server and a mount --> read every file --> Recovered
 //!        `-------------> a mount without a server --> the same files --^
 //! ```
 //!
 //! # Invariants
 //!
-//! * A recovery is a function of the blocks it reads. So it is made once for all images that hold
-//!   the same in all of these: most writes that no root refers to are read by nobody.
-//! * What was recovered from one image is never told of another that differs in a block that was
-//!   read, in the order in which it was read.
-//!
-//! What this module deliberately doesn't know: what should have been found.
+//! * A recovery is a function of the blocks that it reads, so it runs once for all images that
+//!   agree in those blocks. Most writes that no root references are never read.
+//! * A cached result is never returned for an image that differs in a block that the recovery read.
+//!   Blocks are compared in the order of reading.
 
 use super::Recording;
 use super::volume::{Cluster, Tree, look, tails_are_zero};
@@ -25,15 +23,15 @@ use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant};
 use std::rc::Rc;
 
-/// Steps of a check without anything new after which it hangs.
+/// Number of steps after which a check counts as hung.
 const STEPS_MAX: u64 = 1 << 24;
 
-/// What was found on a disk.
+/// The result of recovering a disk.
 #[derive(Debug)]
 pub struct Recovered {
-    /// What the check found.
+    /// The check's findings.
     pub findings: Vec<Finding>,
-    /// The files; or what went wrong on the way to them.
+    /// The files, or the error that prevented reading them.
     pub tree: Result<Tree, String>,
 }
 
@@ -74,36 +72,35 @@ pub fn check(image: &Image, volume: &Super) -> Vec<Finding> {
         }
         assert!(acted, "the check hangs");
     }
-    panic!("the check has no end");
+    panic!("the check does not terminate");
 }
 
-/// The first thing that is wrong with the volume that a cluster has left, if anything is. Who
-/// crashed while it wrote a root, or its own block, has left it torn: that is as it should be.
+/// The first finding on a volume that a cluster has left. Torn root and quorum blocks are ignored,
+/// because a crash during their write is expected to leave them.
 #[must_use]
 pub fn first_wrong(image: &Image, volume: &Super) -> Option<Finding> {
     let is_wrong = |finding: &Finding| !matches!(finding.id, Id::Ring | Id::Quorum);
     check(image, volume).into_iter().find(is_wrong)
 }
 
-/// Boots a cluster on an image, and looks at all files.
+/// Boots a cluster on an image and reads all files.
 ///
 /// # Errors
 ///
-/// What keeps it from that.
+/// If mounting or reading fails, or a file has stale data past EOF.
 pub fn tree(image: Image, volume: &Super, power: u8) -> Result<Tree, String> {
     let mut cluster = Cluster::new(image, *volume, power);
     cluster.mount()?;
     let (tree, inos) = look(&mut cluster).map_err(|error| format!("{error:?}"))?;
     let zero = tails_are_zero(&mut cluster, &tree, &inos).map_err(|error| format!("{error:?}"))?;
-    if zero { Ok(tree) } else { Err("old bytes behind the end of a file".to_owned()) }
+    if zero { Ok(tree) } else { Err("stale data past EOF".to_owned()) }
 }
 
-/// Boots a cluster on an image and records what it does to the disk until all there is has been
-/// seen.
+/// Boots a cluster on an image, and records its disk writes until all files have been read.
 ///
 /// # Errors
 ///
-/// What keeps it from that.
+/// If mounting or reading fails.
 pub fn record(image: Image, volume: &Super, power: u8) -> Result<Recording, String> {
     let mut cluster = Cluster::new(image, *volume, power);
     cluster.world().borrow_mut().disk_mut().record();
@@ -114,65 +111,65 @@ pub fn record(image: Image, volume: &Super, power: u8) -> Result<Recording, Stri
     recording.ok_or_else(|| "nothing was recorded".to_owned())
 }
 
-/// Looks at all files of an image as it is, without a server.
+/// Reads all files of an image through a snapshot mount, without a server.
 ///
 /// # Errors
 ///
-/// What keeps it from that.
+/// If mounting or reading fails.
 pub fn frozen_tree(image: Image, volume: &Super) -> Result<Tree, String> {
     let mut cluster = Cluster::frozen(image, *volume).ok_or("there is no root")?;
     cluster.mount()?;
     look(&mut cluster).map(|(tree, _)| tree).map_err(|error| format!("{error:?}"))
 }
 
-/// Recovers an image. Who reads it as it is must see the same.
+/// Recovers an image. A snapshot mount of the unrecovered image must show the same files.
 #[must_use]
 pub fn recover(image: &Image, volume: &Super, power: u8) -> Recovered {
     let tree = tree(image.clone(), volume, power).and_then(|served| {
         let frozen = frozen_tree(image.clone(), volume);
         match frozen.as_ref() == Ok(&served) {
             true => Ok(served),
-            false => Err(format!("without a server there is {frozen:?}, and not {served:?}")),
+            false => Err(format!("snapshot mount shows {frozen:?}, expected {served:?}")),
         }
     });
     Recovered { findings: check(image, volume), tree }
 }
 
-/// What was recovered from images that began alike, by what they hold next.
+/// A trie of recovery results, keyed by the contents of the blocks read.
 enum Known {
     Read { blkno: u64, then: Vec<(Rc<Block>, Known)> },
     End(Rc<Recovered>),
 }
 
-/// Recoveries that need not be made again.
+/// A cache of recovery results.
 pub struct Recoveries {
     volume: Super,
     power: u8,
     known: Option<Known>,
-    made: u64,
+    runs: u64,
 }
 
 impl Recoveries {
-    /// None yet. They are made after so many losses of power.
+    /// An empty cache. Recoveries boot as if after `power` power losses.
     #[must_use]
     pub fn new(volume: Super, power: u8) -> Recoveries {
-        Recoveries { volume, power, known: None, made: 0 }
+        Recoveries { volume, power, known: None, runs: 0 }
     }
 
-    /// How many were made.
+    /// Number of recoveries actually run.
     #[must_use]
     pub fn made(&self) -> u64 {
-        self.made
+        self.runs
     }
 
-    /// What recovery finds on this image.
+    /// The result of recovering this image.
     pub fn of(&mut self, image: &Image) -> Rc<Recovered> {
         if let Some(found) = find(self.known.as_ref(), image) {
             return found;
         }
         let (watched, reads) = image.watched();
         let recovered = Rc::new(recover(&watched, &self.volume, self.power));
-        self.made += 1;
+        self.runs += 1;
         drop(watched);
         learn(&mut self.known, image, &reads, &recovered);
         recovered
@@ -208,7 +205,7 @@ fn learn(known: &mut Option<Known>, image: &Image, reads: &Reads, recovered: &Rc
     let mut blkno = *first;
     loop {
         let Known::Read { blkno: expected, then } = at else {
-            panic!("a recovery that had ended goes on");
+            panic!("a recovery read more blocks than an identical one");
         };
         assert_eq!(*expected, blkno, "a recovery depends on more than what it reads");
         let block = image.block(blkno);
@@ -217,7 +214,7 @@ fn learn(known: &mut Option<Known>, image: &Image, reads: &Reads, recovered: &Rc
             None => {
                 let next = match rest.clone().next() {
                     Some(next) => Known::Read { blkno: *next, then: Vec::new() },
-                    None => end.take().expect("it ends once"),
+                    None => end.take().expect("the leaf is inserted once"),
                 };
                 then.push((block.clone(), next));
                 then.len() - 1

@@ -1,12 +1,11 @@
-//! A small cluster on an image: a server and a mount, as quick as their clocks let them be, and
-//! what a user of the mount sees.
+//! A minimal cluster on an image: one server and one mount with short timeouts, and a snapshot of
+//! the files that the mount shows.
 //!
 //! # Invariants
 //!
-//! * Nothing fails in it, and it is a function of its image and its seed.
-//! * A call that doesn't end in a minute ends with an error that no operation has.
-//!
-//! What this module deliberately doesn't know: what the image has been through.
+//! * No faults are injected, and a run is a function of the image and the seed.
+//! * A call that does not complete within a minute fails with [`OpError::Interrupted`], which no
+//!   operation here returns otherwise.
 
 use crate::model::walk::Executes;
 use crate::model::{Asked, Done, User};
@@ -36,21 +35,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const SERVER: HostId = HostId(0);
-/// A mount, those that crashed before it, and some.
+/// Client limit: one mount, its crashed predecessors, and a margin.
 const CLIENTS: u16 = 4;
 /// The root directory.
 const ROOT: Ino = Ino(1);
-/// Room for any answer.
+/// A buffer size that fits any reply.
 const ROOM: usize = 1 << 17;
-/// When things are done to the image by those who only look.
+/// The timestamp of requests that inspect the image.
 const NOW: Time = Time { sec: 2_000_000, nsec: 0 };
 
-/// Turns of a world in a minute of which nothing comes, as a bound on livelocks.
+/// Maximum number of turns in one wait, which detects livelocks.
 const TURNS_MAX: u64 = 1_000_000;
-/// What an error of [`Cluster::until`] begins with when nodes are stepped on and on.
-pub const SPINS: &str = "stepped on and on";
+/// The prefix of an error from [`Cluster::until`] that reports a livelock.
+pub const SPINS: &str = "livelock";
 
-/// Who has crashed is evicted soon.
+/// Short timeouts, so that a crashed client is evicted quickly.
 const SERVER_TIMING: ServerTiming = ServerTiming {
     recovery: Duration::from_secs(2),
     io_lifetime: Duration::from_secs(2),
@@ -67,7 +66,7 @@ const MOUNT_TIMING: MountTiming = MountTiming {
 struct Serving {
     volume: Super,
     clients: u16,
-    /// Machines that lost power have another boot id when they are back.
+    /// Number of power losses so far. Determines the boot id.
     power: u8,
 }
 
@@ -119,7 +118,7 @@ struct Mounting {
 
 impl Mounting {
     fn config(&self, entropy: &mut Rng) -> MountConfig {
-        let read_only = self.frozen.is_some();
+        let read_only = self.frozen.is_doneme();
         MountConfig { timing: MOUNT_TIMING, read_only, ..Platform::config(self.volume, entropy) }
     }
 }
@@ -138,19 +137,19 @@ impl Program for Mounting {
         let carved = Platform::carve(&mut arena, &MountLimits::small(), &config);
         let mut platform = carved.expect("measured");
         if let Some(frozen) = &self.frozen {
-            assert!(platform.mount.freeze(boot.now, frozen), "it was read from the volume");
+            assert!(platform.mount.freeze(boot.now, frozen), "the snapshot is from this volume");
         }
         Box::new(platform)
     }
 }
 
-/// An empty volume, and what its super block says.
+/// An empty volume and its super block.
 #[must_use]
 pub fn made() -> (Image, Super) {
     formatted(1)
 }
 
-/// A server and a mount on an image; or a mount alone, if nobody changes that.
+/// A server and a mount on an image, or a snapshot mount alone.
 #[derive(Clone)]
 pub struct Cluster {
     world: Rc<RefCell<World>>,
@@ -158,13 +157,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Machines that boot on this image, after so many losses of power.
+    /// A cluster that boots on this image after `power` power losses.
     #[must_use]
     pub fn new(image: Image, volume: Super, power: u8) -> Cluster {
         Cluster::with_clients(image, volume, power, CLIENTS)
     }
 
-    /// Such a cluster, on a volume where so many clients may have left a record.
+    /// As [`new`](Self::new), for a volume with up to `clients` client records.
     #[must_use]
     pub fn with_clients(image: Image, volume: Super, power: u8, clients: u16) -> Cluster {
         let mut world = World::calm(power.into(), image);
@@ -173,7 +172,7 @@ impl Cluster {
         Cluster { world: Rc::new(RefCell::new(world)), mount }
     }
 
-    /// A mount alone, of an image that nobody changes; none if that has no root.
+    /// A snapshot mount of an image. Returns `None` if the image has no root.
     #[must_use]
     pub fn frozen(image: Image, volume: Super) -> Option<Cluster> {
         let frozen = frozen(&image, &volume)?;
@@ -182,32 +181,32 @@ impl Cluster {
         Some(Cluster { world: Rc::new(RefCell::new(world)), mount })
     }
 
-    /// The world it is in.
+    /// The simulated world.
     #[must_use]
     pub fn world(&self) -> &RefCell<World> {
         &self.world
     }
 
-    /// Runs until this is so of the mount.
+    /// Runs until the predicate holds for the mount.
     ///
     /// # Errors
     ///
-    /// What the mount does instead, if it doesn't become so in a minute.
-    pub fn until(&self, what: &str, mut so: impl FnMut(&Platform) -> bool) -> Result<(), String> {
+    /// The state of the mount and the server, if the predicate does not hold within a minute.
+    pub fn until(&self, what: &str, mut done: impl FnMut(&Platform) -> bool) -> Result<(), String> {
         let mut world = self.world.borrow_mut();
         let turns_end = world.work().turns + TURNS_MAX;
-        let is_so = world.run_until(MINUTE, |world| {
-            world.work().turns > turns_end || world.guest(self.mount).is_some_and(&mut so)
+        let is_done = world.run_until(MINUTE, |world| {
+            world.work().turns > turns_end || world.guest(self.mount).is_doneme_and(&mut done)
         });
         if world.work().turns > turns_end {
             return Err(format!("{SPINS}: {what}"));
         }
-        if is_so.map_err(|violation| violation.to_string())? {
+        if is_done.map_err(|violation| violation.to_string())? {
             return Ok(());
         }
         let mount = world.guest(self.mount).map(Platform::describe).unwrap_or_default();
         let server = world.guest(SERVER).map(Server::counters);
-        Err(format!("no end of {what}: {mount}, {server:?}"))
+        Err(format!("timed out waiting for {what}: {mount}, {server:?}"))
     }
 
     /// Waits until the volume is mounted.
@@ -228,24 +227,24 @@ impl Cluster {
         self.until("commits", |at| at.is_idle() && at.mount.usage().dirty_items == 0)
     }
 
-    /// Waits until the server has made no commit for seconds: nothing of one that isn't durable is
-    /// on the disk then, which might lie where the root before the newest one has something.
+    /// Waits until the server has not committed for several seconds. No blocks of an unfinished
+    /// commit are on the disk then. They could overwrite blocks that the previous root references.
     ///
     /// # Errors
     ///
-    /// When that takes longer than minutes.
+    /// If commits continue for minutes.
     pub fn rest(&self) -> Result<(), String> {
-        /// A server that tidies up begins a commit a second after the last one.
-        const CALM: Duration = Duration::from_secs(3);
+        /// A server with background work begins a commit one second after the last.
+        const QUIET: Duration = Duration::from_secs(3);
         for _ in 0..60 {
             let before = self.commits();
-            let seconds = self.world.borrow_mut().run_until(CALM, |_| false);
+            let seconds = self.world.borrow_mut().run_until(QUIET, |_| false);
             seconds.map_err(|violation| violation.to_string())?;
             if self.commits() == before {
                 return Ok(());
             }
         }
-        Err("there is no end of commits".to_owned())
+        Err("the server does not stop committing".to_owned())
     }
 
     fn commits(&self) -> Option<u64> {
@@ -253,7 +252,7 @@ impl Cluster {
         world.guest::<Server<'static>>(SERVER).map(|server| server.counters().commits)
     }
 
-    /// Leaves the volume, and waits until that is done.
+    /// Unmounts the volume and waits for completion.
     ///
     /// # Errors
     ///
@@ -277,7 +276,7 @@ impl Executes for Cluster {
     }
 }
 
-/// What a user sees of a file.
+/// A file's state as a user sees it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Seen {
     /// The first path that leads to the same inode.
@@ -286,15 +285,15 @@ pub struct Seen {
     pub kind: FileKind,
     /// The low 12 bits of the mode.
     pub permissions: u16,
-    /// How many names it has.
+    /// Link count.
     pub nlink: u32,
-    /// Bytes of a file.
+    /// Size of a regular file.
     pub size: u64,
     /// When the data were last changed.
     pub mtime: Time,
     /// When the inode was last changed.
     pub ctime: Time,
-    /// What is in a file.
+    /// Content of a regular file.
     pub data: Vec<u8>,
     /// Extended attributes.
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -319,7 +318,7 @@ impl std::fmt::Debug for Seen {
 /// All files, by path.
 pub type Tree = BTreeMap<String, Seen>;
 
-/// Looks at all there is in a file system; says of which inode each path is the first name.
+/// Reads the whole file system. Also returns the inode number for each inode's first path.
 ///
 /// # Errors
 ///
@@ -342,7 +341,7 @@ pub fn look(fs: &mut impl Executes) -> Result<(Tree, BTreeMap<String, Ino>), OpE
     Ok((tree, firsts.into_iter().map(|(ino, path)| (path, ino)).collect()))
 }
 
-/// Whether zeros are found behind the end of each file when it is made as long as its blocks.
+/// Whether each file reads as zeros past its old EOF when extended to a block boundary.
 ///
 /// # Errors
 ///
@@ -359,7 +358,7 @@ pub fn tails_are_zero(
             let set = SetAttr { size: Some(end), ..SetAttr::default() };
             ask(fs, &Op::Setattr { ino, handle: None, set })?;
             let data = read(fs, ino, end)?;
-            // Of a file that claims more than can be read, there is none.
+            // The tail is empty if the file's size exceeds what could be read.
             let tail = data.get(seen.size as usize..).unwrap_or_default();
             if tail.iter().any(|byte| *byte != 0) {
                 return Ok(false);

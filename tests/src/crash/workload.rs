@@ -1,20 +1,17 @@
-//! Workloads of a few operations on a small volume, and what may be found after a power cut.
+//! Short workloads on a small volume, and the states that are valid after a power cut.
 //!
-//! # What must be found
+//! # Valid states
 //!
-//! The files as they were after the first so many operations, for a number not below that of those
-//! that a completed fsync covers. So each operation is there wholly or not at all, and none without
-//! those before it.
+//! The files must be as they were after some prefix of the operations, which includes all that a
+//! completed fsync covers. Operations are therefore atomic and persist in order.
 //!
-//! Bytes that replace others are written in place, before what says that they were: each sector of
-//! them may be found early. (So may those that are appended after a truncation that isn't there.)
+//! Overwrites happen in place, before their metadata is committed, so each of their sectors may
+//! appear early. So may data appended after a truncation that did not persist.
 //!
 //! # Invariants
 //!
-//! * A workload does the same whenever it is recorded, up to its first operation that differs from
-//!   another's.
-//!
-//! What this module deliberately doesn't know: which power cuts there are.
+//! * Recording is deterministic: two workloads behave identically up to their first differing
+//!   operation.
 
 use super::Recording;
 use super::recovery::Recovered;
@@ -32,37 +29,37 @@ use outrider_core::format::super_block::Super;
 pub struct Beginning {
     image: Image,
     volume: Super,
-    /// What is on it, as the model has it.
+    /// The model of its content.
     model: Model,
 }
 
 /// An operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
-    /// A new file is made.
+    /// Creates a file.
     Create,
-    /// Bytes of a file are replaced, across the border of two blocks.
+    /// Overwrites bytes of the file across a block boundary.
     Write,
-    /// Bytes are added to a file, into its last block and behind it.
+    /// Appends to the file, in its last block and beyond.
     Append,
-    /// The file is made durable.
+    /// Syncs the file.
     Fsync,
-    /// So is another, in which nothing has changed: an fsync covers all that the mount did before.
-    /// This is not sync(2), of which a mount doesn't hear.
+    /// Syncs another, unchanged file. An fsync covers all earlier changes of the mount. This is not
+    /// sync(2), which never reaches the mount.
     FsyncOther,
-    /// Another file takes the file's name.
+    /// Renames another file over the file.
     RenameOver,
-    /// The file gets another name.
+    /// Creates a hard link to the file.
     Link,
-    /// The file's name is removed.
+    /// Unlinks the file.
     Unlink,
-    /// The file is cut off within a block.
+    /// Truncates the file within a block.
     Truncate,
-    /// A directory is made.
+    /// Creates a directory.
     Mkdir,
-    /// A directory is removed.
+    /// Removes a directory.
     Rmdir,
-    /// The file gets an extended attribute.
+    /// Sets an extended attribute of the file.
     Setxattr,
 }
 
@@ -83,7 +80,7 @@ impl Act {
         Act::Setxattr,
     ];
 
-    /// The calls it is made of, as the operation of this number.
+    /// The system calls of this operation, at index `number` of a workload.
     fn calls(self, number: usize) -> Vec<Step> {
         let file: Path = vec!["dir", "file"];
         let byte = 10 + number as u8;
@@ -137,7 +134,7 @@ impl Act {
 const BOTH: OpenArg =
     OpenArg { read: true, write: true, create: None, truncate: false, append: false };
 
-/// Makes calls, one after the other; the first that fails ends them.
+/// Runs calls in order, and stops at the first failure.
 fn make<F: Subject>(at: &mut F, calls: &[Step]) -> Result<(), OpError> {
     for call in calls {
         if at.run(&User::ROOT, call)? == Value::Skipped {
@@ -147,7 +144,7 @@ fn make<F: Subject>(at: &mut F, calls: &[Step]) -> Result<(), OpError> {
     Ok(())
 }
 
-/// What is on the volume before a workload.
+/// The calls that populate the initial volume.
 fn prelude() -> Vec<Step> {
     let create = OpenArg { create: Some(0o644), ..BOTH };
     let file = |path: Path, len, byte| {
@@ -166,18 +163,18 @@ fn prelude() -> Vec<Step> {
 }
 
 impl Beginning {
-    /// Makes the volume.
+    /// Creates the volume.
     ///
     /// # Errors
     ///
-    /// What a mount does instead of its work.
+    /// If the mount fails or hangs.
     pub fn new() -> Result<Beginning, String> {
         let (image, volume) = made();
         let cluster = Cluster::new(image, volume, 1);
         cluster.mount()?;
         let (mut mount, mut model) = (Walk::over(cluster.clone()), Walk::new(0o755));
         for at in [make(&mut mount, &prelude()), make(&mut model, &prelude())] {
-            at.map_err(|error| format!("the volume is not made: {error:?}"))?;
+            at.map_err(|error| format!("cannot populate the volume: {error:?}"))?;
         }
         cluster.idle()?;
         cluster.unmount()?;
@@ -185,34 +182,34 @@ impl Beginning {
         Ok(Beginning { image, volume, model: model.model })
     }
 
-    /// What its super block says.
+    /// The super block.
     #[must_use]
     pub fn volume(&self) -> &Super {
         &self.volume
     }
 
-    /// What is on the device.
+    /// The disk image.
     #[must_use]
     pub fn image(&self) -> &Image {
         &self.image
     }
 
-    /// Mounts the volume, records these operations, and works out what each of them gives.
+    /// Mounts the volume, records these operations, and computes the expected state after each.
     ///
     /// # Errors
     ///
-    /// What a mount does instead of its work.
+    /// If the mount fails, hangs or disagrees with the model.
     pub fn record(&self, acts: &[Act]) -> Result<Recorded, String> {
         let cluster = Cluster::new(self.image.clone(), self.volume, 2);
         cluster.mount()?;
         let mut mount = Walk::over(cluster.clone());
         let mut model = Walk::over(self.model.clone());
-        // Clocks go on from where they were when the volume was made.
+        // Advance the logical clocks to where they were when the volume was created.
         for _ in prelude() {
-            let look = [Step::Stat { path: Vec::new() }];
-            make(&mut mount, &look).and(make(&mut model, &look)).map_err(|e| format!("{e:?}"))?;
+            let stat = [Step::Stat { path: Vec::new() }];
+            make(&mut mount, &stat).and(make(&mut model, &stat)).map_err(|e| format!("{e:?}"))?;
         }
-        // What is under way when the recording begins is on no image of it.
+        // Writes in flight when the recording begins would be missing from all of its images.
         cluster.rest()?;
         cluster.world().borrow_mut().disk_mut().record();
         let mut states = vec![state(&model)?];
@@ -248,18 +245,18 @@ pub struct Recorded {
 }
 
 impl Recorded {
-    /// What it did to the disk.
+    /// Its writes and flushes.
     #[must_use]
     pub fn recording(&self) -> &Recording {
         &self.recording
     }
 
-    /// Whether this may be found when so many operations must be there, and this block may have
-    /// been torn. Answers how many are there.
+    /// Validates a recovery, given that the first `least` operations must be durable and that block
+    /// `torn` may be torn. Returns the number of operations that persisted.
     ///
     /// # Errors
     ///
-    /// What may not.
+    /// A description of the invalid state.
     pub fn judge(
         &self,
         least: usize,
@@ -279,14 +276,14 @@ impl Recorded {
         if let Some(found) = (least..self.states.len()).rev().find(may_be) {
             return Ok(found);
         }
-        let mut what = format!("{:?}: of {least} operations, and no more, there is\n", self.acts);
+        let mut what = format!("{:?}: no prefix of at least {least} operations gives\n", self.acts);
         for (path, seen) in tree {
             what += &format!("  {path}: {seen:?}\n");
         }
         Err(what)
     }
 
-    /// Whether this is the state after so many operations, but for what was written in place.
+    /// Whether `tree` is the state after `done` operations, apart from later in-place writes.
     fn is_found(&self, done: usize, tree: &Tree) -> bool {
         let state = &self.states[done];
         let later: Vec<&Tree> = (self.acts.iter().zip(&self.states[1..]).skip(done))

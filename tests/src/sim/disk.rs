@@ -1,24 +1,24 @@
-//! The shared block device, with a volatile cache in front of a medium that may fail.
+//! The simulated shared block device: a volatile write cache in front of a medium that can fail.
 //!
 //! ```text
 //!          submit                land                     flush            power loss
 //! host ------------> in flight --------> cache (versions) --------> medium <---------- cache
 //!                        |                  |                                any version of each
-//!                        `--- finish: the host hears of it                   block, or a mix
+//!                        `--- finish: completion reaches the host            block, or a mix
 //! ```
 //!
 //! # Invariants
 //!
-//! * Every accepted request of a living host finishes exactly once, in any order.
-//! * A write lands whole or, on its way, sector by sector; at any time until the node hears of it,
-//!   and after a crash or pause of its node at any later time, or never.
-//! * Every host sees the cache. A flush that succeeds makes durable at least the writes of its own
-//!   host and life that had completed when it was submitted.
-//! * A loss of power leaves of each block the durable version or one of the later ones, or, if
-//!   torn, of each sector.
-//! * A crash of a node loses nothing that has landed.
+//! * Every accepted request of a node that has not crashed completes exactly once, in any order.
+//! * A write lands (reaches the cache) whole or sector by sector, at any time before its
+//!   completion. After its node crashes or pauses, it can land at any later time, or never.
+//! * All hosts read from the same `cache`. A successful flush makes durable at least the writes of
+//!   its own host and incarnation that had completed when it was submitted.
+//! * After a power loss, each block holds its durable version or a later one. In a torn block, this
+//!   is true of each sector separately.
+//! * A node crash loses no write that has landed.
 //!
-//! What this module deliberately doesn't know: what a block holds, and whose memory it came from
+//! The disk never references node memory: data is copied at submission and at completion.
 //! (data is copied in at submission, and out at completion by the host).
 
 use crate::crash::{Recording, Step};
@@ -33,20 +33,20 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Bytes that a device writes whole.
+/// Size of an atomic write.
 pub const SECTOR_BYTES: usize = 512;
 
-/// Versions of one block kept in the cache; older ones have reached the medium.
+/// Cached versions per block. Older versions are written to the medium.
 const VERSIONS_MAX: usize = 16;
 
-/// Blocks whose changes are counted together.
+/// Blocks that share one change counter.
 const REGION_BLOCKS: u64 = 64;
 
-/// The disk's name for a request.
+/// Identifies a request at the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// What a request asks for.
+/// A request's operation.
 #[derive(Debug, Clone)]
 pub enum Command {
     /// Read a block.
@@ -57,20 +57,20 @@ pub enum Command {
     Flush,
 }
 
-/// A request that finished.
+/// A completed request.
 #[derive(Debug)]
 pub struct Done {
-    /// Whose it is.
+    /// The submitting host.
     pub host: HostId,
-    /// Which it is.
+    /// The request.
     pub id: RequestId,
-    /// How it ended.
+    /// Its result.
     pub result: BlockResult,
-    /// What a read has read.
+    /// The data of a successful read.
     pub data: Option<Rc<Block>>,
 }
 
-/// How much the device has done.
+/// Device statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DiskWork {
     /// Blocks read.
@@ -79,15 +79,15 @@ pub struct DiskWork {
     pub writes: u64,
     /// Flushes that succeeded.
     pub flushes: u64,
-    /// Wake-ups with writes under way that have [landed](Disk::watch) after it.
+    /// Resumes from a pause after which a [tracked](Disk::watch) write landed.
     pub zombies: u64,
 }
 
-/// A life of a host: a node's restart begins a new one.
+/// One incarnation of a host. Each restart of its node begins a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Owner {
     host: HostId,
-    life: u32,
+    incarnation: u32,
 }
 
 #[derive(Debug)]
@@ -98,13 +98,13 @@ struct Flying {
     landed: bool,
     orphan: bool,
     held: bool,
-    /// Its host was fenced before it came: it never lands.
+    /// The host was fenced before it submitted the request, which therefore never lands.
     is_void: bool,
-    /// The wake-up that it is watched for.
+    /// The resume for which this write is tracked; see [`Disk::watch`].
     zombie: Option<u64>,
     turn: u32,
-    /// How long the host waits to hear of it once it has landed.
-    unheard: Duration,
+    /// Delay between landing and completion.
+    completion_delay: Duration,
     result: BlockResult,
     data: Option<Rc<Block>>,
 }
@@ -152,24 +152,24 @@ pub struct Disk {
     rng: Rng,
     medium: Image,
     cache: BTreeMap<u64, Vec<Version>>,
-    /// How often what a read would return has changed, in each region.
+    /// Number of content changes in each region of [`REGION_BLOCKS`] blocks.
     changes: Vec<u64>,
     completed: BTreeMap<RequestId, Completed>,
     flying: BTreeMap<RequestId, Flying>,
     agenda: Agenda<Due>,
-    lives: BTreeMap<HostId, u32>,
-    /// When the last request of each host lands and finishes, for runs without reordering.
+    incarnations: BTreeMap<HostId, u32>,
+    /// Landing and completion time of each host's last request, for runs without reordering.
     last: BTreeMap<HostId, (Time, Time)>,
     bad: BTreeSet<u64>,
     dead_paths: BTreeSet<HostId>,
-    /// Hosts that were fenced in their present life.
+    /// Hosts that were fenced in their current incarnation.
     fenced: BTreeSet<HostId>,
     full_until: Time,
-    /// Wake-ups whose writes have landed.
+    /// Resumes whose tracked writes have landed.
     zombies: BTreeSet<u64>,
     queue_max: usize,
     requests_ever: u64,
-    work: DiskWork,
+    stats: DiskWork,
     recording: Option<Recording>,
 }
 
@@ -188,7 +188,7 @@ impl Disk {
             completed: BTreeMap::new(),
             flying: BTreeMap::new(),
             agenda: Agenda::new(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             last: BTreeMap::new(),
             bad: BTreeSet::new(),
             dead_paths: BTreeSet::new(),
@@ -197,7 +197,7 @@ impl Disk {
             zombies: BTreeSet::new(),
             queue_max,
             requests_ever: 0,
-            work: DiskWork::default(),
+            stats: DiskWork::default(),
             recording: None,
         }
     }
@@ -208,21 +208,21 @@ impl Disk {
         self.medium.blocks()
     }
 
-    /// How much has been done.
+    /// Returns the statistics.
     #[must_use]
     pub fn work(&self) -> DiskWork {
-        DiskWork { zombies: self.zombies.len() as u64, ..self.work }
+        DiskWork { zombies: self.zombies.len() as u64, ..self.stats }
     }
 
-    /// What a read would return now if nothing went wrong.
+    /// The data that a fault-free read would return now.
     #[must_use]
     pub fn content(&self, blkno: BlockNo) -> &Rc<Block> {
         let cached = self.cache.get(&blkno.0).and_then(|versions| versions.last());
         cached.map_or_else(|| self.medium.block(blkno.0), |version| &version.data)
     }
 
-    /// A number that grows when what a read of one of these blocks would return changes. Others may
-    /// let it grow too.
+    /// A counter that increases whenever the content of one of `blocks` changes. Changes to nearby
+    /// blocks can also increase it.
     #[must_use]
     pub fn changes(&self, blocks: Range<u64>) -> u64 {
         let regions = blocks.start / REGION_BLOCKS..blocks.end.div_ceil(REGION_BLOCKS);
@@ -235,13 +235,13 @@ impl Disk {
         }
     }
 
-    /// What is durable: what the device holds if it loses power now and every cached write with it.
+    /// The durable content: the device after a power loss that drops every cached write.
     #[must_use]
     pub fn durable(&self) -> &Image {
         &self.medium
     }
 
-    /// Everything a reader would see now, as an image.
+    /// The current content, including cached writes.
     #[must_use]
     pub fn image(&self) -> Image {
         let mut image = self.medium.clone();
@@ -254,8 +254,8 @@ impl Disk {
         image
     }
 
-    /// Adds a copy of the first blocks, as a reader would see them now, behind all others; says
-    /// where it begins.
+    /// Appends a copy of the current content of the first `blocks` blocks to the device. Returns
+    /// the copy's first block.
     pub fn copy(&mut self, blocks: u64) -> BlockNo {
         let start = BlockNo(self.blocks());
         self.medium.grow(blocks);
@@ -264,7 +264,7 @@ impl Disk {
         start
     }
 
-    /// Makes the copy that begins here anew.
+    /// Refreshes the copy that begins at `start`.
     pub fn copy_to(&mut self, start: BlockNo, blocks: u64) {
         let image = self.image();
         for blkno in 0..blocks {
@@ -276,8 +276,8 @@ impl Disk {
         self.medium.settle();
     }
 
-    /// Records every write and flush from now on, and lets a flush cover what its host has written
-    /// and nothing else.
+    /// Starts recording writes and flushes. While recording, a flush covers only its own host's
+    /// writes.
     pub fn record(&mut self) {
         self.recording = Some(Recording::new(self.image()));
     }
@@ -289,7 +289,7 @@ impl Disk {
         }
     }
 
-    /// Ends the recording and hands it over.
+    /// Stops recording and returns the recording.
     pub fn take_recording(&mut self) -> Option<Recording> {
         self.recording.take()
     }
@@ -304,7 +304,8 @@ impl Disk {
         })
     }
 
-    /// Every write that may still land, zombies' included: whose it is, and where it goes.
+    /// The host and block of every write that can still land, including those of crashed or paused
+    /// nodes.
     pub fn writes(&self) -> impl Iterator<Item = (HostId, BlockNo)> + '_ {
         let may_land = |flying: &&Flying| !flying.landed && !flying.is_void;
         self.flying.values().filter(may_land).filter_map(|flying| match flying.command {
@@ -313,32 +314,32 @@ impl Disk {
         })
     }
 
-    /// How many requests are in flight, zombies' included.
+    /// Number of requests in flight, including those of crashed or paused nodes.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.flying.len()
     }
 
-    /// Takes a request, or hands it back when the host's queue is full.
+    /// Accepts a request, or returns it if the host's queue is full.
     pub fn submit(
         &mut self,
         now: Time,
         host: HostId,
         command: Command,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> Result<RequestId, Command> {
         let owner = self.owner(host);
         let queued = self.flying.values().filter(|f| f.owner == owner && !f.orphan).count();
-        if queued >= self.queue_max || (queued > 0 && atlas.strike(Fault::DiskQueueFull)) {
+        if queued >= self.queue_max || (queued > 0 && injector.strike(Fault::DiskQueueFull)) {
             return Err(command);
         }
         let id = RequestId(self.requests_ever);
         self.requests_ever += 1;
-        let covers = self.covers(owner, &command, atlas);
+        let covers = self.covers(owner, &command, injector);
         self.note_submission(now, id, host, &command, covers.len(), trace);
-        let (land, unheard) = self.landing_time(now, host, &command, atlas);
-        if matches!(command, Command::Write(..)) && atlas.draw(Fault::DiskTornRead) {
+        let (land, completion_delay) = self.landing_time(now, host, &command, injector);
+        if matches!(command, Command::Write(..)) && injector.draw(Fault::DiskTornRead) {
             let early = Time(self.rng.within(now.0..=land.0));
             let sectors = self.some_sectors();
             self.agenda.push(early, Due::LandPart { id, turn: 0, sectors });
@@ -354,7 +355,7 @@ impl Disk {
             is_void: self.fenced.contains(&host),
             zombie: None,
             turn: 0,
-            unheard,
+            completion_delay,
             result: Ok(()),
             data: None,
         };
@@ -362,14 +363,14 @@ impl Disk {
         Ok(id)
     }
 
-    /// When [`step`](Self::step) has something to do.
+    /// The next time at which [`step`](Self::step) has work.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
         self.agenda.next_at()
     }
 
-    /// Does the next thing that is due. Returns the request that finished, if it was that.
-    pub fn step(&mut self, now: Time, atlas: &mut Atlas, trace: &mut Trace) -> Option<Done> {
+    /// Processes the next due event. Returns the request if the event was a completion.
+    pub fn step(&mut self, now: Time, injector: &mut Atlas, trace: &mut Trace) -> Option<Done> {
         match self.agenda.pop_due(now)? {
             Due::LandPart { id, turn, sectors } => {
                 let lands = |f: &&Flying| f.turn == turn && !f.landed && !f.is_void;
@@ -382,22 +383,22 @@ impl Disk {
                 None
             }
             Due::Land { id, turn } => {
-                self.land(now, id, turn, atlas, trace);
+                self.land(now, id, turn, injector, trace);
                 None
             }
-            Due::Finish { id } => self.finish(now, id, atlas, trace),
+            Due::Finish { id } => self.finish(now, id, injector, trace),
         }
     }
 
-    /// The host's node has crashed: its requests in flight are done now, later, but within
-    /// `lifetime`, in part, or never. The next request of this host belongs to a new life, with a
-    /// working path.
+    /// Handles a crash of the host's node. Each write in flight lands now, within `lifetime`,
+    /// partially or never. The host's next request belongs to a new incarnation with a working
+    /// path.
     pub fn crash(
         &mut self,
         now: Time,
         host: HostId,
         lifetime: Duration,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) {
         let owner = self.owner(host);
@@ -413,12 +414,12 @@ impl Disk {
             flying.orphan = true;
             flying.turn += 1;
             let (turn, blkno, data) = (flying.turn, blkno.0, data.clone());
-            if lifetime > MILLI && atlas.draw(Fault::DiskLateWrite) {
+            if lifetime > MILLI && injector.draw(Fault::DiskLateWrite) {
                 let at = now.plus(self.rng.span(MILLI, lifetime));
                 self.agenda.push(at, Due::Land { id, turn });
                 continue;
             }
-            if atlas.strike(Fault::DiskTorn) {
+            if injector.strike(Fault::DiskTorn) {
                 let sectors = self.some_sectors();
                 trace.note(now, Some(host), &Note::LandedPart(id, sectors));
                 self.store_part(id, blkno, &data, sectors);
@@ -428,17 +429,17 @@ impl Disk {
             }
             self.flying.remove(&id);
         }
-        *self.lives.entry(host).or_default() += 1;
+        *self.incarnations.entry(host).or_default() += 1;
         self.dead_paths.remove(&host);
         self.fenced.remove(&host);
     }
 
-    /// The host's node stands still until then: some of its queue lands only afterwards.
-    pub fn pause(&mut self, host: HostId, until: Time, atlas: &mut Atlas) {
+    /// Handles a pause of the host's node: some queued requests land only after `until`.
+    pub fn pause(&mut self, host: HostId, until: Time, injector: &mut Atlas) {
         let owner = self.owner(host);
         for (id, flying) in &mut self.flying {
             if flying.owner == owner && !flying.orphan && !flying.landed {
-                if !atlas.draw(Fault::DiskHeldWrite) {
+                if !injector.draw(Fault::DiskHeldWrite) {
                     continue;
                 }
                 flying.held = true;
@@ -449,8 +450,8 @@ impl Disk {
         }
     }
 
-    /// The host's node goes on after a pause: whether what it has under way lands is counted for
-    /// this wake-up.
+    /// Tracks the writes in flight of a node that resumes from a pause. If one lands, `wakeup` is
+    /// counted in [`DiskWork::zombies`].
     pub fn watch(&mut self, host: HostId, wakeup: u64) {
         let owner = self.owner(host);
         let flying = self.flying.values_mut();
@@ -460,13 +461,13 @@ impl Disk {
         }
     }
 
-    /// Nothing that the host has submitted lands any more, in former lives only, or in its present
-    /// one too, in which every request fails from now on.
+    /// Fences the host: its submitted requests never land. With `former`, this affects only earlier
+    /// incarnations. Otherwise all further requests of the current incarnation fail too.
     pub fn fence(&mut self, now: Time, host: HostId, former: bool, trace: &mut Trace) {
-        let under_way = |(_, f): &(&RequestId, &Flying)| {
+        let pending = |(_, f): &(&RequestId, &Flying)| {
             f.owner.host == host && !f.landed && (f.orphan || !former)
         };
-        let ids: Vec<RequestId> = self.flying.iter().filter(under_way).map(|(id, _)| *id).collect();
+        let ids: Vec<RequestId> = self.flying.iter().filter(pending).map(|(id, _)| *id).collect();
         trace.note(now, Some(host), &Note::Fenced(ids.len()));
         if !former {
             self.fenced.insert(host);
@@ -485,20 +486,20 @@ impl Disk {
         }
     }
 
-    /// The device loses power. Whatever was in flight fails, every host that lives on finds its
-    /// path dead, and of the cache only some survives.
+    /// Cuts the device's power. Requests in flight fail, the paths of `hosts` die, and only part of
+    /// the cache survives.
     pub fn lose_power(
         &mut self,
         now: Time,
         hosts: &[HostId],
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) {
         trace.note(now, None, &Note::LostPower(self.cache.len()));
         let ids: Vec<RequestId> = self.flying.keys().copied().collect();
         for id in ids {
             let Some(flying) = self.flying.get_mut(&id) else { continue };
-            let under_way = match &flying.command {
+            let pending = match &flying.command {
                 Command::Write(blkno, data) if !flying.landed && !flying.is_void => {
                     Some((blkno.0, data.clone()))
                 }
@@ -512,22 +513,22 @@ impl Disk {
                 flying.result = Err(IoError::Device);
                 self.agenda.push(now.plus(MILLI), Due::Finish { id });
             }
-            if let Some((blkno, data)) = under_way
+            if let Some((blkno, data)) = pending
                 && self.rng.chance(Chance::EVEN)
             {
                 self.store(id, blkno, data, false);
             }
         }
         for (blkno, versions) in std::mem::take(&mut self.cache) {
-            self.survive(blkno, &versions, atlas);
+            self.survive(blkno, &versions, injector);
         }
         self.completed.clear();
         self.dead_paths.extend(hosts);
     }
 
-    /// Reads of this block fail until it is written; or they work again.
-    pub fn make_unreadable(&mut self, blkno: BlockNo, is_so: bool) {
-        match is_so {
+    /// Makes reads of a block fail until it is rewritten, or makes them succeed again.
+    pub fn make_unreadable(&mut self, blkno: BlockNo, unreadable: bool) {
+        match unreadable {
             true => self.bad.insert(blkno.0),
             false => self.bad.remove(&blkno.0),
         };
@@ -545,14 +546,14 @@ impl Disk {
         self.dead_paths.contains(&host)
     }
 
-    /// Writes fail until then.
+    /// Makes writes fail until `until`, as on a full thin-provisioned device.
     pub fn fill_up(&mut self, now: Time, until: Time, trace: &mut Trace) {
         trace.note(now, None, &Note::FullUntil(until));
         self.full_until = until;
     }
 
-    /// Faults have stopped: there is room again, and what living hosts wait for lands soon. Late
-    /// writes of former lives stay late, and what was damaged stays so until it is rewritten.
+    /// Stops faults: the device has space again, and requests of live nodes land soon. Late writes
+    /// of earlier incarnations stay late, and corrupt blocks stay corrupt until rewritten.
     pub fn calm(&mut self, now: Time) {
         self.last.clear();
         self.full_until = Time(0);
@@ -567,7 +568,7 @@ impl Disk {
     }
 
     fn owner(&self, host: HostId) -> Owner {
-        Owner { host, life: self.lives.get(&host).copied().unwrap_or_default() }
+        Owner { host, incarnation: self.incarnations.get(&host).copied().unwrap_or_default() }
     }
 
     fn some_sectors(&mut self) -> u8 {
@@ -575,18 +576,18 @@ impl Disk {
     }
 
     /// The writes that a flush submitted now promises to make durable.
-    fn covers(&self, owner: Owner, command: &Command, atlas: &mut Atlas) -> Vec<RequestId> {
+    fn covers(&self, owner: Owner, command: &Command, injector: &mut Atlas) -> Vec<RequestId> {
         if !matches!(command, Command::Flush) {
             return Vec::new();
         }
-        let drawn = atlas.draw(Fault::DiskNarrowFlush);
-        // Who explores a recording wants to know what is promised, and no more.
-        let narrow = drawn || self.recording.is_some();
+        let drawn = injector.draw(Fault::DiskNarrowFlush);
+        // Crash exploration must assume only what a flush guarantees.
+        let narrow = drawn || self.recording.unreadableme();
         let covered = |done: &Completed| !narrow || done.owner == owner;
         let covers = self.completed.iter().filter(|(_, done)| covered(done));
         let covers: Vec<RequestId> = covers.map(|(id, _)| *id).collect();
         if drawn && covers.len() < self.completed.len() {
-            atlas.happened(Fault::DiskNarrowFlush);
+            injector.happened(Fault::DiskNarrowFlush);
         }
         covers
     }
@@ -619,7 +620,7 @@ impl Disk {
         now: Time,
         host: HostId,
         command: &Command,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
     ) -> (Time, Duration) {
         let (min, max) = match command {
             Command::Read(_) => (50 * MICRO, 500 * MICRO),
@@ -627,39 +628,47 @@ impl Disk {
             Command::Flush => (200 * MICRO, 5 * MILLI),
         };
         let mut latency: Duration = self.rng.span(min, max);
-        let mut unheard = self.rng.span(MICRO, 200 * MICRO);
-        if atlas.strike(Fault::DiskSlow) {
+        let mut completion_delay = self.rng.span(MICRO, 200 * MICRO);
+        if injector.strike(Fault::DiskSlow) {
             let slow = self.rng.span(100 * MILLI, 30 * SECOND);
-            let late = if self.rng.chance(Chance::EVEN) { &mut latency } else { &mut unheard };
+            let late =
+                if self.rng.chance(Chance::EVEN) { &mut latency } else { &mut completion_delay };
             *late += slow;
         }
         let mut land = now.plus(latency);
         let (last_land, _) = self.last.entry(host).or_default();
-        if !atlas.is_on(Fault::DiskReorder) {
+        if !injector.is_on(Fault::DiskReorder) {
             land = land.max(*last_land);
         }
         *last_land = land.max(*last_land);
-        (land, unheard)
+        (land, completion_delay)
     }
 
-    fn land(&mut self, now: Time, id: RequestId, turn: u32, atlas: &mut Atlas, trace: &mut Trace) {
+    fn land(
+        &mut self,
+        now: Time,
+        id: RequestId,
+        turn: u32,
+        injector: &mut Atlas,
+        trace: &mut Trace,
+    ) {
         let Some(flying) = self.flying.get(&id).filter(|f| f.turn == turn && !f.landed) else {
             return;
         };
         let (host, orphan, held) = (flying.owner.host, flying.orphan, flying.held);
-        let (unheard, zombie) = (flying.unheard, flying.zombie);
+        let (completion_delay, zombie) = (flying.completion_delay, flying.zombie);
         let command = flying.command.clone();
         let (result, data) = if !orphan && self.dead_paths.contains(&host) {
             (Err(IoError::Device), None)
         } else {
-            self.perform(now, id, &command, atlas, trace)
+            self.perform(now, id, &command, injector, trace)
         };
         if result.is_ok() {
             self.zombies.extend(zombie);
         }
         if (orphan || held) && matches!(command, Command::Write(..)) {
             let fault = if orphan { Fault::DiskLateWrite } else { Fault::DiskHeldWrite };
-            atlas.happened(fault);
+            injector.happened(fault);
             trace.note(now, Some(host), &Note::LandedLate(id));
         } else {
             trace.note(now, Some(host), &Note::Landed(id));
@@ -668,9 +677,9 @@ impl Disk {
             self.flying.remove(&id);
             return;
         }
-        let mut finish = now.plus(unheard);
+        let mut finish = now.plus(completion_delay);
         let (_, last_finish) = self.last.entry(host).or_default();
-        if !atlas.is_on(Fault::DiskReorder) {
+        if !injector.is_on(Fault::DiskReorder) {
             finish = finish.max(*last_finish);
         }
         *last_finish = finish.max(*last_finish);
@@ -687,21 +696,23 @@ impl Disk {
         now: Time,
         id: RequestId,
         command: &Command,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> (BlockResult, Option<Rc<Block>>) {
         match command {
             Command::Read(blkno) | Command::Write(blkno, _) if blkno.0 >= self.blocks() => {
                 (Err(IoError::OutOfRange), None)
             }
-            Command::Read(blkno) => self.read(now, id, blkno.0, atlas, trace),
-            Command::Write(blkno, data) => (self.write(now, id, blkno.0, data, atlas, trace), None),
-            Command::Flush if atlas.strike(Fault::DiskError) => (Err(IoError::Device), None),
+            Command::Read(blkno) => self.read(now, id, blkno.0, injector, trace),
+            Command::Write(blkno, data) => {
+                (self.write(now, id, blkno.0, data, injector, trace), None)
+            }
+            Command::Flush if injector.strike(Fault::DiskError) => (Err(IoError::Device), None),
             Command::Flush => {
                 let covers = self.flying.get_mut(&id).map(|f| std::mem::take(&mut f.covers));
                 let covers = covers.unwrap_or_default();
                 for write in &covers {
-                    self.make_durable(*write, atlas);
+                    self.make_durable(*write, injector);
                 }
                 if let Some(flying) = self.flying.get_mut(&id) {
                     flying.covers = covers;
@@ -716,36 +727,36 @@ impl Disk {
         now: Time,
         id: RequestId,
         blkno: u64,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> (BlockResult, Option<Rc<Block>>) {
-        if atlas.may_damage(blkno) && !self.cache.contains_key(&blkno) {
-            if atlas.strike(Fault::DiskRot) {
+        if injector.may_damage(blkno) && !self.cache.contains_key(&blkno) {
+            if injector.strike(Fault::DiskRot) {
                 trace.note(now, None, &Note::Rot(blkno));
                 let rotten = self.flip_a_bit(self.medium.block(blkno).clone());
                 self.medium.write(blkno, rotten);
                 self.note_change(blkno);
-                atlas.damage(blkno);
-            } else if atlas.strike(Fault::DiskBadBlock) {
+                injector.damage(blkno);
+            } else if injector.strike(Fault::DiskBadBlock) {
                 trace.note(now, None, &Note::BadBlock(blkno));
                 self.bad.insert(blkno);
-                atlas.damage(blkno);
+                injector.damage(blkno);
             }
         }
-        if self.bad.contains(&blkno) || atlas.strike(Fault::DiskError) {
+        if self.bad.contains(&blkno) || injector.strike(Fault::DiskError) {
             return (Err(IoError::Device), None);
         }
-        if self.cache.get(&blkno).and_then(|v| v.last()).is_some_and(|v| v.partial) {
-            atlas.happened(Fault::DiskTornRead);
+        if self.cache.get(&blkno).and_then(|v| v.last()).unreadableme_and(|v| v.partial) {
+            injector.happened(Fault::DiskTornRead);
         }
         let mut data = self.content(BlockNo(blkno)).clone();
-        if atlas.may_damage(blkno) {
-            if atlas.strike(Fault::DiskRotOnce) {
+        if injector.may_damage(blkno) {
+            if injector.strike(Fault::DiskRotOnce) {
                 data = self.flip_a_bit(data);
-            } else if atlas.draw(Fault::DiskMisdirectedRead) {
+            } else if injector.draw(Fault::DiskMisdirectedRead) {
                 let other = self.rng.below(self.blocks());
                 if other != blkno {
-                    atlas.happened(Fault::DiskMisdirectedRead);
+                    injector.happened(Fault::DiskMisdirectedRead);
                     trace.note(now, None, &Note::Misdirected(id, other));
                     data = self.content(BlockNo(other)).clone();
                 }
@@ -760,22 +771,22 @@ impl Disk {
         id: RequestId,
         blkno: u64,
         data: &Rc<Block>,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> BlockResult {
         if now < self.full_until {
             return Err(IoError::Device);
         }
-        if atlas.strike(Fault::DiskError) {
+        if injector.strike(Fault::DiskError) {
             if self.rng.chance(Chance::EVEN) {
                 self.store(id, blkno, data.clone(), false);
             }
             return Err(IoError::Device);
         }
-        if atlas.may_damage(blkno) && atlas.draw(Fault::DiskMisdirectedWrite) {
-            let range = atlas.damageable();
+        if injector.may_damage(blkno) && injector.draw(Fault::DiskMisdirectedWrite) {
+            let range = injector.damageable();
             let other = self.rng.within(range.start..=range.end - 1);
-            if self.misdirect(blkno, other, data, atlas) {
+            if self.misdirect(blkno, other, data, injector) {
                 trace.note(now, None, &Note::Misdirected(id, other));
                 return Ok(());
             }
@@ -784,23 +795,29 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes `data` at `other` instead of `blkno`, if both may be damaged. Blocks with versions in
-    /// the cache are left alone: it is the medium's head that goes astray.
-    fn misdirect(&mut self, blkno: u64, other: u64, data: &Rc<Block>, atlas: &mut Atlas) -> bool {
+    /// Writes `data` to `other` instead of `blkno`, if both may be corrupted. Skips blocks with
+    /// cached versions, because the fault happens at the medium.
+    fn misdirect(
+        &mut self,
+        blkno: u64,
+        other: u64,
+        data: &Rc<Block>,
+        injector: &mut Atlas,
+    ) -> bool {
         let cached = self.cache.contains_key(&blkno) || self.cache.contains_key(&other);
         if cached || other == blkno || other >= self.blocks() {
             return false;
         }
-        let was_damaged = atlas.damaged().contains(&blkno);
-        atlas.damage(blkno);
-        if !atlas.may_damage(other) {
-            if !was_damaged {
-                atlas.heal(blkno);
+        let was_corrupt = injector.damaged().contains(&blkno);
+        injector.damage(blkno);
+        if !injector.may_damage(other) {
+            if !was_corrupt {
+                injector.heal(blkno);
             }
             return false;
         }
-        atlas.damage(other);
-        atlas.happened(Fault::DiskMisdirectedWrite);
+        injector.damage(other);
+        injector.happened(Fault::DiskMisdirectedWrite);
         self.medium.write(other, data.clone());
         self.note_change(other);
         true
@@ -810,25 +827,25 @@ impl Disk {
         &mut self,
         now: Time,
         id: RequestId,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> Option<Done> {
         let flying = self.flying.remove(&id)?;
         let host = flying.owner.host;
         let older = |(_, f): (&RequestId, &Flying)| f.owner == flying.owner && !f.orphan;
         if self.flying.range(..id).any(older) {
-            atlas.happened(Fault::DiskReorder);
+            injector.happened(Fault::DiskReorder);
         }
         if flying.result.is_ok() {
             match &flying.command {
-                Command::Read(_) => self.work.reads += 1,
+                Command::Read(_) => self.stats.reads += 1,
                 Command::Write(blkno, _) => {
-                    self.work.writes += 1;
+                    self.stats.writes += 1;
                     let completed = Completed { owner: flying.owner, blkno: blkno.0 };
                     self.completed.insert(id, completed);
                 }
                 Command::Flush => {
-                    self.work.flushes += 1;
+                    self.stats.flushes += 1;
                     if let Some(recording) = &mut self.recording {
                         recording.push(Step::Flushed { covers: flying.covers });
                     }
@@ -860,8 +877,8 @@ impl Disk {
         self.store(write, blkno, Rc::new(mixed), true);
     }
 
-    /// Raises the floor of a block to this write: a power loss can't take it any more.
-    fn make_durable(&mut self, write: RequestId, atlas: &mut Atlas) {
+    /// Moves the block's versions up to this write to the medium, where they survive a power loss.
+    fn make_durable(&mut self, write: RequestId, injector: &mut Atlas) {
         let Some(Completed { blkno, .. }) = self.completed.remove(&write) else { return };
         let Some(versions) = self.cache.get_mut(&blkno) else { return };
         let Some(index) = versions.iter().rposition(|version| version.write == write) else {
@@ -873,32 +890,32 @@ impl Disk {
         if versions.is_empty() {
             self.cache.remove(&blkno);
         }
-        atlas.heal(blkno);
+        injector.heal(blkno);
     }
 
-    /// Decides what a power loss leaves of a block.
-    fn survive(&mut self, blkno: u64, versions: &[Version], atlas: &mut Atlas) {
+    /// Chooses a block's content after a power loss.
+    fn survive(&mut self, blkno: u64, versions: &[Version], injector: &mut Atlas) {
         let mut candidates = vec![self.medium.block(blkno).clone()];
         candidates.extend(versions.iter().map(|version| version.data.clone()));
         let last = candidates.len() - 1;
-        let lossy = atlas.draw(Fault::DiskLost);
+        let lossy = injector.draw(Fault::DiskLost);
         let chosen = if lossy { self.rng.below(candidates.len() as u64) as usize } else { last };
         let mut data = candidates[chosen].clone();
-        if lossy && atlas.draw(Fault::DiskTorn) {
+        if lossy && injector.draw(Fault::DiskTorn) {
             let other = self.rng.below(candidates.len() as u64) as usize;
             let sectors = self.some_sectors();
             let mut mixed = Block(data.0);
             copy_sectors(&mut mixed, &candidates[other], sectors);
             if candidates.iter().all(|candidate| candidate.0 != mixed.0) {
-                atlas.happened(Fault::DiskTorn);
+                injector.happened(Fault::DiskTorn);
             }
             data = Rc::new(mixed);
         }
         if data.0 != candidates[last].0 {
-            atlas.happened(Fault::DiskLost);
+            injector.happened(Fault::DiskLost);
         }
         if chosen > 0 {
-            atlas.heal(blkno);
+            injector.heal(blkno);
         }
         self.medium.write(blkno, data);
         self.note_change(blkno);

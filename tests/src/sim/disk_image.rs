@@ -1,5 +1,4 @@
-//! The content of a device as a value: copying one costs nothing, changing the copy costs what
-//! changed.
+//! Copy-on-write disk images: cloning is cheap, and a clone stores only its changes.
 //!
 //! # Invariants
 //!
@@ -12,14 +11,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Which blocks of an image were read, in the order in which they first were.
+/// The blocks read from an image, in order of first read.
 #[derive(Debug, Default)]
 pub struct ReadLog {
     order: Vec<u64>,
     seen: BTreeSet<u64>,
 }
 
-/// A log that a watched image and its copies share.
+/// The read log that an image shares with its clones.
 pub type Reads = Rc<RefCell<ReadLog>>;
 
 impl ReadLog {
@@ -30,7 +29,7 @@ impl ReadLog {
     }
 }
 
-/// What stands on a device.
+/// The content of a device.
 #[derive(Clone)]
 pub struct Image {
     blocks: u64,
@@ -54,12 +53,12 @@ impl Image {
         self.blocks
     }
 
-    /// Adds blocks of zeroes behind the others.
+    /// Appends zeroed blocks.
     pub fn grow(&mut self, blocks: u64) {
         self.blocks += blocks;
     }
 
-    /// A copy that logs what is read from it, and from its copies.
+    /// Returns a clone that logs reads from it and from its clones.
     #[must_use]
     pub fn watched(&self) -> (Image, Reads) {
         let reads = Reads::default();
@@ -85,7 +84,7 @@ impl Image {
         }
     }
 
-    /// Makes copies cheap again after many writes: moves them below, where copies share them.
+    /// Moves recent writes into the shared base layer, which makes cloning cheap again.
     pub fn settle(&mut self) {
         let above = std::mem::take(&mut self.above);
         if !above.is_empty() {

@@ -1,9 +1,9 @@
-//! A node on strings: does what a test tells it, and remembers what happened to it.
+//! A scriptable node: performs the actions that a test requests, and records its events.
 //!
 //! # Invariants
 //!
-//! * It has no behaviour of its own: it acts when told to, and nothing else.
-//! * Everything it is told is in [`Puppet::seen`], in order; bytes are in [`Puppet::heard`].
+//! * Apart from listening at boot, the node acts only on request.
+//! * Events are in [`Puppet::seen`], in order. Received bytes are in [`Puppet::heard`].
 
 use crate::sim::node::{Boot, Guest, Program};
 use outrider_core::arena::Arena;
@@ -15,31 +15,31 @@ use std::collections::{BTreeMap, VecDeque};
 
 const RECV_BYTES: usize = 4096;
 
-/// The program of puppets.
+/// The program that boots fake nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Puppets {
-    /// Requests a puppet can have at the disk.
+    /// Block buffers per node, which limits its reads and writes in flight.
     pub blocks: u32,
-    /// The port it listens at from its start.
+    /// The port on which the node listens from boot.
     pub port: u16,
 }
 
-/// What has happened to a puppet.
+/// An event that a fake node has recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// A request finished; the first byte of its block.
+    /// A request completed; includes the first byte of its block.
     Completed(Tag, BlockResult, Option<u8>),
     /// A peer connected.
     Accepted(StreamId),
-    /// An attempt succeeded.
+    /// A connection attempt succeeded.
     Connected(u32, StreamId),
-    /// An attempt failed.
+    /// A connection attempt failed.
     ConnectFailed(u32),
-    /// Its endpoint can't be had.
+    /// Listening failed.
     ListenFailed,
     /// A stream has ended.
     Closed(StreamId),
-    /// The timer has gone off.
+    /// The timer expired.
     Timer,
 }
 
@@ -47,13 +47,13 @@ pub enum Seen {
 struct Line {
     to_send: Vec<u8>,
     heard: Vec<u8>,
-    deaf: bool,
+    recv_blocked: bool,
 }
 
-/// The node.
+/// The scriptable node.
 #[derive(Debug)]
 pub struct Puppet {
-    /// What has happened, with the time on the puppet's clock.
+    /// Recorded events, with the time on the node's clock.
     pub seen: Vec<(Instant, Seen)>,
     free: Vec<&'static mut Block>,
     actions: VecDeque<Action<'static>>,
@@ -69,7 +69,7 @@ impl Program for Puppets {
 
     fn start(&self, boot: Boot) -> Box<dyn Guest> {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        let blocks = arena.slice(self.blocks, |_| Block::ZERO).expect("the region is that big");
+        let blocks = arena.slice(self.blocks, |_| Block::ZERO).expect("the region is large enough");
         let listen = Action::Listen(Endpoint { port: self.port, ..boot.addr });
         Box::new(Puppet {
             seen: Vec::new(),
@@ -87,16 +87,16 @@ impl Puppet {
     ///
     /// # Panics
     ///
-    /// When all its blocks are at the disk, as [`write`](Self::write) does.
+    /// If all block buffers are in flight. So does [`write`](Self::write).
     pub fn read(&mut self, tag: u64, blkno: u64) {
-        let to = self.free.pop().expect("the test keeps within the puppet's blocks");
+        let to = self.free.pop().expect("a block buffer is free");
         let op = BlockOp::Read(BlockNo(blkno), to);
         self.actions.push_back(Action::Block(BlockRequest { tag: Tag(tag), op }));
     }
 
     /// Fills a block with this byte.
     pub fn write(&mut self, tag: u64, blkno: u64, fill: u8) {
-        let from = self.free.pop().expect("the test keeps within the puppet's blocks");
+        let from = self.free.pop().expect("a block buffer is free");
         from.0.fill(fill);
         let op = BlockOp::Write(BlockNo(blkno), from);
         self.actions.push_back(Action::Block(BlockRequest { tag: Tag(tag), op }));
@@ -108,7 +108,7 @@ impl Puppet {
         self.actions.push_back(Action::Block(BlockRequest { tag: Tag(tag), op }));
     }
 
-    /// Does this.
+    /// Queues an action.
     pub fn act(&mut self, action: Action<'static>) {
         if let Action::Close(stream) = &action {
             self.lines.remove(stream);
@@ -116,40 +116,40 @@ impl Puppet {
         self.actions.push_back(action);
     }
 
-    /// Sends these bytes after all others given for the stream.
+    /// Appends bytes to the stream's send queue.
     pub fn say(&mut self, stream: StreamId, bytes: &[u8]) {
         self.lines.entry(stream).or_default().to_send.extend_from_slice(bytes);
     }
 
-    /// How many bytes given for the stream were not taken yet.
+    /// Number of bytes in the stream's send queue.
     #[must_use]
     pub fn unsent(&self, stream: StreamId) -> usize {
-        self.lines.get(&stream).map_or(0, |line| line.to_send.len())
+        self.lines.get(&stream).map_or(0, |state| state.to_send.len())
     }
 
-    /// Everything received from the stream so far, also after its end.
+    /// All bytes received on the stream so far. Remains available after the peer closes it.
     #[must_use]
     pub fn heard(&self, stream: StreamId) -> &[u8] {
-        self.lines.get(&stream).map_or(&[], |line| &line.heard)
+        self.lines.get(&stream).map_or(&[], |state| &state.heard)
     }
 
-    /// Takes nothing more from the stream, or takes again.
-    pub fn turn_deaf(&mut self, stream: StreamId, deaf: bool) {
-        self.lines.entry(stream).or_default().deaf = deaf;
+    /// Stops or resumes receiving from the stream.
+    pub fn turn_deaf(&mut self, stream: StreamId, recv_blocked: bool) {
+        self.lines.entry(stream).or_default().recv_blocked = recv_blocked;
     }
 
-    /// Wants to be stepped at this time.
+    /// Sets the timer.
     pub fn set_timer(&mut self, at: Instant) {
         self.timer = Some(at);
     }
 
-    /// Whether this has happened.
+    /// Whether this event was recorded.
     #[must_use]
     pub fn has_seen(&self, what: Seen) -> bool {
         self.seen.iter().any(|(_, seen)| *seen == what)
     }
 
-    /// How the request of this tag has ended, if it has.
+    /// The result of the request with this tag, if it has completed.
     #[must_use]
     pub fn result(&self, tag: u64) -> Option<BlockResult> {
         self.seen.iter().find_map(|(_, seen)| match seen {
@@ -158,7 +158,7 @@ impl Puppet {
         })
     }
 
-    /// The first stream that came of connecting or accepting.
+    /// The first stream that was connected or accepted.
     #[must_use]
     pub fn stream(&self) -> Option<StreamId> {
         self.seen.iter().find_map(|(_, seen)| match seen {
@@ -187,8 +187,8 @@ impl Node<'static> for Puppet {
             Event::ConnectFailed { attempt } => Seen::ConnectFailed(attempt),
             Event::ListenFailed => Seen::ListenFailed,
             Event::Received { stream, len } => {
-                let line = self.lines.entry(stream).or_default();
-                line.heard.extend_from_slice(&self.space[..len]);
+                let state = self.lines.entry(stream).or_default();
+                state.heard.extend_from_slice(&self.space[..len]);
                 return;
             }
             Event::Sent { stream, len } => {
@@ -217,11 +217,11 @@ impl Node<'static> for Puppet {
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
-        let deaf = self.lines.get(&stream).is_some_and(|line| line.deaf);
-        if deaf { &mut [] } else { &mut self.space }
+        let recv_blocked = self.lines.get(&stream).is_some_and(|state| state.recv_blocked);
+        if recv_blocked { &mut [] } else { &mut self.space }
     }
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
-        self.lines.get(&stream).map_or(&[], |line| &line.to_send)
+        self.lines.get(&stream).map_or(&[], |state| &state.to_send)
     }
 }

@@ -1,17 +1,16 @@
-//! The fault atlas: everything that can go wrong, how likely it is in this run, how often it was.
+//! The fault injector: the kinds of faults, their probabilities in a run, and their counts.
 //!
 //! # Invariants
 //!
-//! * No more is injected than the cluster under test [promises](Promise) to survive: fault by
-//!   fault, and in how many hosts are impaired and how many blocks are damaged at once.
-//! * A fault is counted where its effect is there to be seen, not where the dice fell: a write
-//!   counts as lost when a power loss took it, not when it became possible.
-//! * Each run draws its own knobs from its seed ("swarm testing", Groce et al., 2012): some faults
-//!   are off, others are much more likely than usual. Runs in which everything goes wrong all the
-//!   time never get far enough to be interesting.
+//! * Injection stays within the cluster's [`Promise`]: only faults in `survives`, and no more
+//!   impaired hosts or corrupt blocks at once than its limits allow.
+//! * A fault is counted when it takes effect, not when it is drawn. For example, a write counts as
+//!   lost only when a power loss drops it.
+//! * Each run draws its own probabilities from its seed ("swarm testing", Groce et al., 2012): some
+//!   faults are off, and others are much more likely than usual. A run with every fault enabled
+//!   would make too little progress to be useful.
 //!
-//! What this module deliberately doesn't know: how any fault is done. That is in the module that
-//! stands for the thing that fails.
+//! Each fault is implemented in the module that simulates the failing component.
 
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::trace::HostId;
@@ -21,7 +20,7 @@ use std::ops::Range;
 
 macro_rules! faults {
     ($( $(#[$doc:meta])* $fault:ident = $per_million:expr; )*) => {
-        /// Something that goes wrong.
+        /// A kind of fault.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum Fault { $( $(#[$doc])* $fault, )* }
@@ -30,7 +29,7 @@ macro_rules! faults {
             /// Every fault, in order.
             pub const ALL: &'static [Fault] = &[ $( Fault::$fault, )* ];
 
-            /// How likely it is, at each occasion, in a run that does nothing special about it.
+            /// The default probability per opportunity.
             #[must_use]
             pub const fn usual(self) -> Chance {
                 match self { $( Fault::$fault => Chance($per_million), )* }
@@ -39,8 +38,8 @@ macro_rules! faults {
     };
 }
 
-// The occasion differs: each segment, dial, request, action or wake-up, and for those that befall
-// a whole host or the whole world, each tick of the fault timer.
+// An opportunity is a segment, dial, request, action or wake-up. For faults of a whole host or the
+// whole world, it is a tick of the fault timer.
 faults! {
     /// A segment is lost and sent again after a retransmission timeout.
     NetDrop = 10_000;
@@ -52,9 +51,9 @@ faults! {
     NetPartialSend = 200_000;
     /// The network gives fewer bytes than have arrived.
     NetPartialRecv = 200_000;
-    /// A connection is reset; what was under way is cut off at any byte.
+    /// A connection is reset, and the data in flight is truncated at an arbitrary byte.
     NetReset = 20_000;
-    /// The reset reaches one end only; the other believes in the connection until it sends.
+    /// A reset reaches only one end. The other end notices when it next sends.
     NetHalfOpen = 300_000;
     /// Bytes of an older connection arrive after bytes of a newer one between the same hosts.
     NetReorder = 1_000_000;
@@ -62,15 +61,15 @@ faults! {
     NetOneWay = 20_000;
     /// Two groups of hosts can't reach each other for a while.
     NetPartition = 20_000;
-    /// A connection attempt is refused although somebody listens.
+    /// A connection attempt is refused although the target is listening.
     NetRefuse = 20_000;
-    /// A connection is accepted that the dialer has given up.
+    /// A connection is accepted after the dialer has abandoned it.
     NetGhost = 20_000;
-    /// An endpoint can't be listened at for now.
+    /// Listening on an endpoint fails temporarily.
     NetListenFail = 50_000;
-    /// A bit of a stream is flipped on its way.
+    /// A bit of a stream is flipped in transit.
     NetGarble = 1_000;
-    /// A request takes up to thirty seconds, until it is done or until its host hears that it is.
+    /// A request, or the delivery of its completion, takes up to thirty seconds.
     DiskSlow = 2_000;
     /// A request completes before an older one of the same host.
     DiskReorder = 1_000_000;
@@ -78,17 +77,17 @@ faults! {
     DiskLost = 1_000_000;
     /// A block holds some sectors of one write and some of another after a power loss or crash.
     DiskTorn = 300_000;
-    /// A read sees some sectors of a write that is still under way.
+    /// A read sees some sectors of a write that is still in flight.
     DiskTornRead = 50_000;
     /// A write lands after its node has crashed.
     DiskLateWrite = 500_000;
-    /// A write that stood in the queue of a paused node lands after the node has gone on.
+    /// A write that a paused node had queued lands after the node resumes.
     DiskHeldWrite = 800_000;
-    /// A flush leaves volatile what other hosts, or the node's former life, have written.
+    /// A flush does not cover the writes of other hosts or of the node's earlier incarnations.
     DiskNarrowFlush = 500_000;
-    /// A stored bit is flipped for good.
+    /// A stored bit is flipped permanently.
     DiskRot = 3_000;
-    /// A read returns a flipped bit; the medium is sound.
+    /// A read returns a flipped bit, but the medium is intact.
     DiskRotOnce = 3_000;
     /// A read returns another block.
     DiskMisdirectedRead = 3_000;
@@ -100,14 +99,13 @@ faults! {
     DiskBadBlock = 1_000;
     /// Every request of a host fails until it is restarted.
     DiskPathDead = 10_000;
-    /// The queue takes no request although it has room.
+    /// The queue rejects a request although it is not full.
     DiskQueueFull = 10_000;
-    /// A thin-provisioned device has no room for writes for a while.
+    /// A thin-provisioned device is temporarily out of space.
     DiskFull = 10_000;
     /// The device loses power, the hosts don't: their requests fail until they are restarted.
     DiskReset = 5_000;
-    /// The machines that have a copy of the device get a new one, made at this moment, and start
-    /// anew.
+    /// The copy of the device is refreshed, and the machines that use the copy restart.
     DiskCopied = 50_000;
     /// Everything loses power at once.
     PowerLoss = 10_000;
@@ -115,21 +113,21 @@ faults! {
     NodeCrash = 50_000;
     /// A node crashes between two of its actions.
     NodeCrashAtEffect = 200;
-    /// A node stands still for up to ten minutes and goes on.
+    /// A node pauses for up to ten minutes.
     NodePause = 30_000;
-    /// A node stands still between deciding on an action and doing it.
+    /// A node pauses after emitting an action and before the action is executed.
     NodePauseAtEffect = 500;
     /// A node crashes with writes in its queue.
     NodeCrashAtWrite = 10_000;
-    /// A node stands still with writes in its queue.
+    /// A node pauses with writes in its queue.
     NodePauseAtWrite = 30_000;
-    /// The clock stands still while its node does.
+    /// A node's clock stops while the node is paused.
     NodeClockFrozen = 500_000;
     /// A clock runs up to a thousandth fast or slow.
     NodeClockDrift = 500_000;
     /// A clock jumps forward.
     NodeClockJump = 10_000;
-    /// A timer goes off late.
+    /// A timer fires late.
     NodeLateTimer = 10_000;
     /// A node is stepped although nothing has happened.
     NodeSpuriousStep = 20_000;
@@ -137,7 +135,7 @@ faults! {
 
 const FAULTS: usize = Fault::ALL.len();
 
-/// Some of the faults.
+/// A set of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FaultSet(u64);
 
@@ -147,8 +145,8 @@ impl FaultSet {
     /// Every fault.
     pub const ALL: FaultSet = FaultSet((1 << FAULTS) - 1);
 
-    /// All that leave blocks as they were written: what a cluster survives unharmed, if there is no
-    /// copy of its device.
+    /// The faults that corrupt no blocks and involve no copy of the device. A cluster survives
+    /// these unharmed.
     #[must_use]
     pub fn harmless() -> FaultSet {
         FaultSet::ALL.without(FaultSet::of(&[
@@ -167,7 +165,7 @@ impl FaultSet {
         FaultSet(faults.iter().fold(0, |bits, fault| bits | 1 << *fault as u8))
     }
 
-    /// Those that are not in `other`.
+    /// This set minus `other`.
     #[must_use]
     pub fn without(self, other: FaultSet) -> FaultSet {
         FaultSet(self.0 & !other.0)
@@ -185,22 +183,22 @@ impl FaultSet {
     }
 }
 
-/// What the cluster under test promises to survive. Nothing beyond it is injected.
+/// The faults that the cluster under test must survive. Nothing beyond them is injected.
 #[derive(Debug, Clone)]
 pub struct Promise {
     /// The kinds of faults.
     pub survives: FaultSet,
-    /// How many hosts may be down, paused, cut off or without a disk at once. Loss of all power is
-    /// not counted: it is a fault of its own.
+    /// Maximum number of hosts that are down, paused, partitioned or without a disk at once. A
+    /// total power loss is a separate fault and is not limited by this.
     pub hosts_impaired_max: u32,
-    /// How many blocks may be damaged (rotten, misdirected, unreadable) at once.
+    /// Maximum number of corrupt (bit rot, misdirected write, unreadable) blocks at once.
     pub blocks_damaged_max: u32,
-    /// The blocks that may be damaged, for a cluster that needs others sound.
+    /// The blocks that may be corrupted.
     pub damageable: Range<u64>,
 }
 
 impl Promise {
-    /// Survives nothing: no fault is injected.
+    /// Allows no faults.
     #[must_use]
     pub fn nothing() -> Promise {
         Promise {
@@ -219,7 +217,7 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Nothing has happened.
+    /// All counts zero.
     #[must_use]
     pub fn new() -> Coverage {
         Coverage { counts: [0; FAULTS] }
@@ -261,33 +259,33 @@ impl Default for Coverage {
     }
 }
 
-/// The knobs of one run, and what came of them.
+/// The fault probabilities and fault counts of one run.
 #[derive(Debug)]
 pub struct Atlas {
     rng: Rng,
     promise: Promise,
     knobs: [Chance; FAULTS],
-    calm: bool,
+    stopped: bool,
     coverage: Coverage,
-    damaged: BTreeSet<u64>,
+    corrupt: BTreeSet<u64>,
     impaired: BTreeSet<HostId>,
 }
 
 impl Atlas {
-    /// Draws the knobs of a run: each fault is off in one run of three, and otherwise between an
-    /// eighth and eight times as likely as usual.
+    /// Draws the probabilities for a run. Each fault is off in one run of three, and otherwise has
+    /// between 1/8 and 8 times its default probability.
     #[must_use]
     pub fn swarm(root: &Rng, promise: Promise) -> Atlas {
-        let mut atlas = Atlas::fixed(root, promise, FaultSet::NONE, 1);
+        let mut injector = Atlas::fixed(root, promise, FaultSet::NONE, 1);
         for fault in Fault::ALL {
-            let off = atlas.rng.below(3) == 0;
-            let shift = atlas.rng.below(7);
-            if !off && atlas.promise.survives.has(*fault) {
+            let off = injector.rng.below(3) == 0;
+            let shift = injector.rng.below(7);
+            if !off && injector.promise.survives.has(*fault) {
                 let scaled = (fault.usual().0 << shift) >> 3;
-                atlas.knobs[*fault as usize] = Chance(scaled.clamp(1, 1_000_000));
+                injector.knobs[*fault as usize] = Chance(scaled.clamp(1, 1_000_000));
             }
         }
-        atlas
+        injector
     }
 
     /// Turns on the faults of `on`, each `times` as likely as usual, for tests of single faults.
@@ -302,14 +300,14 @@ impl Atlas {
             rng: root.fork("faults"),
             promise,
             knobs,
-            calm: false,
+            stopped: false,
             coverage: Coverage::new(),
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
             impaired: BTreeSet::new(),
         }
     }
 
-    /// Makes a fault so likely, as far as it is promised to be survived.
+    /// Sets a fault's probability, if the fault is in `survives`.
     #[must_use]
     pub fn with(mut self, fault: Fault, chance: Chance) -> Atlas {
         if self.promise.survives.has(fault) {
@@ -320,16 +318,16 @@ impl Atlas {
 
     /// Injects nothing from now on.
     pub fn calm(&mut self) {
-        self.calm = true;
+        self.stopped = true;
     }
 
     /// Whether faults have stopped.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
-        self.calm
+        self.stopped
     }
 
-    /// What has happened so far.
+    /// The fault counts so far.
     #[must_use]
     pub fn coverage(&self) -> &Coverage {
         &self.coverage
@@ -338,17 +336,17 @@ impl Atlas {
     /// Whether this fault is possible at all in this run.
     #[must_use]
     pub fn is_on(&self, fault: Fault) -> bool {
-        !self.calm && self.knobs[fault as usize] > Chance::NEVER
+        !self.stopped && self.knobs[fault as usize] > Chance::NEVER
     }
 
-    /// Whether the fault is to happen on this occasion. Whoever makes it happen then says so with
+    /// Draws whether to inject the fault at this opportunity. The caller reports its effect with
     /// [`happened`](Self::happened).
     #[must_use]
     pub fn draw(&mut self, fault: Fault) -> bool {
         self.is_on(fault) && self.rng.chance(self.knobs[fault as usize])
     }
 
-    /// Counts a fault whose effect is there.
+    /// Counts a fault that has taken effect.
     pub fn happened(&mut self, fault: Fault) {
         self.coverage.counts[fault as usize] += 1;
     }
@@ -363,48 +361,49 @@ impl Atlas {
         struck
     }
 
-    /// Whether the block may be damaged. When it is, [`damage`](Self::damage) says so.
+    /// Whether the block may be corrupted. The caller reports corruption with
+    /// [`damage`](Self::damage).
     #[must_use]
     pub fn may_damage(&self, blkno: u64) -> bool {
-        let count = self.damaged.len() as u32 + u32::from(!self.damaged.contains(&blkno));
+        let count = self.corrupt.len() as u32 + u32::from(!self.corrupt.contains(&blkno));
         self.promise.damageable.contains(&blkno) && count <= self.promise.blocks_damaged_max
     }
 
-    /// Notes that the block is damaged.
+    /// Records that the block is corrupt.
     pub fn damage(&mut self, blkno: u64) {
-        self.damaged.insert(blkno);
+        self.corrupt.insert(blkno);
     }
 
-    /// Notes that the block was written anew.
+    /// Records that the block was rewritten.
     pub fn heal(&mut self, blkno: u64) {
-        self.damaged.remove(&blkno);
+        self.corrupt.remove(&blkno);
     }
 
-    /// The blocks that are damaged now.
+    /// The blocks that are corrupt now.
     #[must_use]
     pub fn damaged(&self) -> &BTreeSet<u64> {
-        &self.damaged
+        &self.corrupt
     }
 
-    /// The blocks that may be damaged.
+    /// The blocks that may be corrupted.
     #[must_use]
     pub fn damageable(&self) -> Range<u64> {
         self.promise.damageable.clone()
     }
 
-    /// Whether one more host may be impaired, or this one is already.
+    /// Whether this host is already impaired, or one more host may be.
     #[must_use]
     pub fn may_impair(&self, host: HostId) -> bool {
         self.impaired.contains(&host)
             || (self.impaired.len() as u32) < self.promise.hosts_impaired_max
     }
 
-    /// Notes that the host is down, paused, cut off or without a disk.
+    /// Records that the host is down, paused, partitioned or without a disk.
     pub fn impair(&mut self, host: HostId) {
         self.impaired.insert(host);
     }
 
-    /// Notes that nothing is wrong with the host any more.
+    /// Records that the host is healthy again.
     pub fn restore(&mut self, host: HostId) {
         self.impaired.remove(&host);
     }
@@ -426,24 +425,24 @@ mod tests {
     }
 
     #[test]
-    fn nothing_beyond_the_promise_is_injected() {
+    fn injection_stays_within_budget() {
         for seed in 0..50 {
-            let mut atlas = Atlas::swarm(&Rng::new(seed), promise());
+            let mut injector = Atlas::swarm(&Rng::new(seed), promise());
             for fault in Fault::ALL.iter().filter(|fault| !promise().survives.has(**fault)) {
-                assert!(!atlas.is_on(*fault) && !atlas.strike(*fault));
+                assert!(!injector.is_on(*fault) && !injector.strike(*fault));
             }
         }
-        let mut atlas = Atlas::swarm(&Rng::new(0), promise());
-        assert!(atlas.may_impair(HostId(1)));
-        atlas.impair(HostId(1));
-        assert!(atlas.may_impair(HostId(1)) && !atlas.may_impair(HostId(2)));
-        atlas.restore(HostId(1));
-        assert!(atlas.may_impair(HostId(2)) && !atlas.may_damage(9));
-        atlas.damage(10);
-        atlas.damage(11);
-        assert!(atlas.may_damage(10) && !atlas.may_damage(12));
-        atlas.heal(10);
-        assert!(atlas.may_damage(12));
+        let mut injector = Atlas::swarm(&Rng::new(0), promise());
+        assert!(injector.may_impair(HostId(1)));
+        injector.impair(HostId(1));
+        assert!(injector.may_impair(HostId(1)) && !injector.may_impair(HostId(2)));
+        injector.restore(HostId(1));
+        assert!(injector.may_impair(HostId(2)) && !injector.may_damage(9));
+        injector.damage(10);
+        injector.damage(11);
+        assert!(injector.may_damage(10) && !injector.may_damage(12));
+        injector.heal(10);
+        assert!(injector.may_damage(12));
     }
 
     #[test]
@@ -454,14 +453,14 @@ mod tests {
     }
 
     #[test]
-    fn calm_is_calm_and_counts_stay() {
+    fn stop_disables_faults_and_keeps_counts() {
         let survives = FaultSet::of(&[Fault::NetReset]);
         let promise = Promise { survives, ..promise() };
-        let mut atlas = Atlas::fixed(&Rng::new(0), promise, FaultSet::ALL, 1_000_000);
-        assert!(atlas.strike(Fault::NetReset) && !atlas.strike(Fault::NetDrop));
-        atlas.calm();
-        assert!(!atlas.strike(Fault::NetReset));
-        assert_eq!(atlas.coverage().count(Fault::NetReset), 1);
+        let mut injector = Atlas::fixed(&Rng::new(0), promise, FaultSet::ALL, 1_000_000);
+        assert!(injector.strike(Fault::NetReset) && !injector.strike(Fault::NetDrop));
+        injector.calm();
+        assert!(!injector.strike(Fault::NetReset));
+        assert_eq!(injector.coverage().count(Fault::NetReset), 1);
         let missing = Coverage::new().missing(FaultSet::of(&[Fault::NetDrop]));
         assert_eq!(missing, [Fault::NetDrop]);
     }

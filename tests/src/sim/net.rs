@@ -1,4 +1,4 @@
-//! The network: byte streams between hosts, as TCP gives them on a bad day.
+//! The simulated network: TCP-like byte streams between hosts, with faults.
 //!
 //! ```text
 //!  dial ----> syn ----> accepted, syn-ack ----> connected
@@ -7,22 +7,21 @@
 //!                              send -> segments -> arrived -> recv
 //!                                ^                             |
 //!                                `----------- ack <------------'
-//!  an end: Opening -> Open -> Closed (told its node, or was told by it)
+//!  an end: Opening -> Open -> Closed (by its node, or its node was notified)
 //!                       `---> Gone   (its node died and the peer may not know)
 //! ```
 //!
 //! # Invariants
 //!
-//! * What one end receives is a prefix of what the other sent: nothing is lost, doubled or swapped
-//!   inside a stream. (A garbled bit, where the promise has it, is the one exception.)
-//! * An end hears at most once that its stream is closed, and nothing after that. An end whose node
-//!   closed it hears nothing.
-//! * Unread bytes and bytes under way are bounded by the window, so a reader that doesn't read
-//!   stops its writer.
-//! * Stream ids are never used twice, by any host.
-//! * A host that can't be reached is silent: attempts time out, bytes wait, resets are lost.
-//!
-//! What this module deliberately doesn't know: what is said over a stream, and when a host reads.
+//! * The bytes that one end receives are a prefix of those that the other sent: none is lost,
+//!   duplicated or reordered. [`Fault::NetGarble`] is the only exception.
+//! * An end gets at most one [`Notice::Closed`], and no notice after it. An end that its own node
+//!   closed gets none.
+//! * Unread bytes plus bytes in flight (`unacked`) never exceed `window`, so a reader that stops
+//!   reading blocks its writer.
+//! * Stream ids are never reused, on any host.
+//! * An unreachable host sends no response: connection attempts time out, bytes wait and resets are
+//!   lost.
 
 use crate::sim::faults::{Atlas, Fault};
 use crate::sim::rng::Rng;
@@ -32,30 +31,30 @@ use outrider_hal::{Endpoint, StreamId};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv6Addr;
 
-/// What the network tells a host.
+/// A network event for a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Notice {
     /// A peer has connected.
     Accepted(StreamId),
-    /// An attempt succeeded.
+    /// A connection attempt succeeded.
     Connected {
-        /// Names the attempt.
+        /// Identifies the attempt.
         attempt: u32,
         /// The new stream.
         stream: StreamId,
     },
-    /// An attempt failed.
+    /// A connection attempt failed.
     ConnectFailed {
-        /// Names the attempt.
+        /// Identifies the attempt.
         attempt: u32,
     },
-    /// There is something to receive, or room to send.
+    /// The stream is readable or writable.
     Ready(StreamId),
     /// The stream has ended.
     Closed(StreamId),
 }
 
-/// How much the network has done.
+/// Network statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NetWork {
     /// Connections established.
@@ -142,7 +141,7 @@ enum Note {
     Sent(StreamId, Digest),
     Received(StreamId, Digest),
     Close(StreamId),
-    Told(Notice),
+    Notified(Notice),
     Blocked(HostId, HostId, Time),
 }
 
@@ -159,7 +158,7 @@ pub struct Net {
     notices: VecDeque<(HostId, Notice)>,
     ids_ever: u64,
     window_max: usize,
-    work: NetWork,
+    stats: NetWork,
 }
 
 impl Net {
@@ -180,7 +179,7 @@ impl Net {
             notices: VecDeque::new(),
             ids_ever: 0,
             window_max,
-            work: NetWork::default(),
+            stats: NetWork::default(),
         }
     }
 
@@ -196,13 +195,13 @@ impl Net {
         self.hosts.insert(host, Host { addr, up: false, listening: None });
     }
 
-    /// How much has been done.
+    /// Returns the statistics.
     #[must_use]
     pub fn work(&self) -> NetWork {
-        self.work
+        self.stats
     }
 
-    /// How many connections some end of which is still open.
+    /// Number of connections with at least one open end.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.conns.len()
@@ -215,8 +214,8 @@ impl Net {
         }
     }
 
-    /// The host's node is gone. Its peers hear of it, or don't.
-    pub fn host_down(&mut self, now: Time, host: HostId, atlas: &mut Atlas) {
+    /// Handles a crash of the host's node. Its peers may or may not be notified.
+    pub fn host_down(&mut self, now: Time, host: HostId, injector: &mut Atlas) {
         if let Some(host) = self.hosts.get_mut(&host) {
             host.up = false;
             host.listening = None;
@@ -233,8 +232,8 @@ impl Net {
                 }
                 dead.state = EndState::Gone;
                 self.streams.remove(&dead.stream);
-                if atlas.draw(Fault::NetHalfOpen) {
-                    atlas.happened(Fault::NetHalfOpen);
+                if injector.draw(Fault::NetHalfOpen) {
+                    injector.happened(Fault::NetHalfOpen);
                 } else {
                     self.cut_and_finish(now, id, end);
                 }
@@ -249,11 +248,11 @@ impl Net {
         now: Time,
         host: HostId,
         at: Endpoint,
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> bool {
         let own = at.addr == Net::addr(host) || at.addr.is_unspecified();
-        let possible = own && !atlas.strike(Fault::NetListenFail);
+        let possible = own && !injector.strike(Fault::NetListenFail);
         trace.note(now, Some(host), &Note::Listen(at, possible));
         if let Some(host) = self.hosts.get_mut(&host) {
             host.listening = possible.then_some(at);
@@ -279,21 +278,21 @@ impl Net {
         self.agenda.push(timeout, Due::DialTimeout(id));
     }
 
-    /// Takes as many of the bytes as there is room for, which may be none.
+    /// Accepts as many bytes as fit in the window, possibly none. Returns their number.
     pub fn send(
         &mut self,
         now: Time,
         stream: StreamId,
         bytes: &[u8],
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> usize {
         let Some((id, end)) = self.streams.get(&stream).copied() else { return 0 };
-        let arrive = self.latency_with_faults(now, atlas);
+        let arrive = self.latency_with_faults(now, injector);
         let Some(conn) = self.conns.get_mut(&id) else { return 0 };
         let pipe = &mut conn.pipes[end];
         let mut len = bytes.len().min(conn.window - pipe.unacked);
-        if len > 1 && atlas.strike(Fault::NetPartialSend) {
+        if len > 1 && injector.strike(Fault::NetPartialSend) {
             len = self.rng.within(1..=len as u64 - 1) as usize;
         }
         if len == 0 {
@@ -301,7 +300,7 @@ impl Net {
         }
         let mut segment = bytes[..len].to_vec();
         trace.note(now, Some(conn.ends[end].host), &Note::Sent(stream, Digest::of(&segment)));
-        if atlas.strike(Fault::NetGarble) {
+        if injector.strike(Fault::NetGarble) {
             let bit = self.rng.below(8 * len as u64) as usize;
             segment[bit / 8] ^= 1 << (bit % 8);
         }
@@ -328,7 +327,7 @@ impl Net {
         now: Time,
         stream: StreamId,
         space: &mut [u8],
-        atlas: &mut Atlas,
+        injector: &mut Atlas,
         trace: &mut Trace,
     ) -> usize {
         let Some((id, end)) = self.streams.get(&stream).copied() else { return 0 };
@@ -337,7 +336,7 @@ impl Net {
         let from = 1 - end;
         let pipe = &mut conn.pipes[from];
         let mut len = space.len().min(pipe.arrived.len());
-        if len > 1 && atlas.strike(Fault::NetPartialRecv) {
+        if len > 1 && injector.strike(Fault::NetPartialRecv) {
             len = self.rng.within(1..=len as u64 - 1) as usize;
         }
         if len == 0 {
@@ -346,7 +345,7 @@ impl Net {
         for (to, byte) in space.iter_mut().zip(pipe.arrived.drain(..len)) {
             *to = byte;
         }
-        self.work.bytes_received += len as u64;
+        self.stats.bytes_received += len as u64;
         let note = Note::Received(stream, Digest::of(&space[..len]));
         trace.note(now, Some(conn.ends[end].host), &note);
         self.agenda.push(now.plus(latency), Due::Ack { conn: id, from, bytes: len });
@@ -356,14 +355,14 @@ impl Net {
         len
     }
 
-    /// A node ends its stream. Its last bytes arrive, or only the first of them.
-    pub fn close(&mut self, now: Time, stream: StreamId, atlas: &mut Atlas, trace: &mut Trace) {
+    /// Closes a stream. The bytes in flight, or only a prefix of them, still arrive.
+    pub fn close(&mut self, now: Time, stream: StreamId, injector: &mut Atlas, trace: &mut Trace) {
         let Some((id, end)) = self.streams.remove(&stream) else { return };
         let Some(conn) = self.conns.get_mut(&id) else { return };
         trace.note(now, Some(conn.ends[end].host), &Note::Close(stream));
         conn.ends[end].state = EndState::Closed;
-        if atlas.draw(Fault::NetReset) {
-            atlas.happened(Fault::NetReset);
+        if injector.draw(Fault::NetReset) {
+            injector.happened(Fault::NetReset);
             self.cut_and_finish(now, id, end);
         } else {
             self.finish_sending(now, id, end);
@@ -380,8 +379,8 @@ impl Net {
         true
     }
 
-    /// Lets nothing through from one host to another until then. Connections that have bytes under
-    /// way may be given up meanwhile, by each end for itself.
+    /// Blocks traffic from one host to another until `until`. Meanwhile, each end with
+    /// unacknowledged bytes can time out independently.
     pub fn block(&mut self, now: Time, from: HostId, to: HostId, until: Time, trace: &mut Trace) {
         trace.note(now, None, &Note::Blocked(from, to, until));
         let open_at = self.blocked.entry((from, to)).or_default();
@@ -400,7 +399,7 @@ impl Net {
         }
     }
 
-    /// Faults have stopped: all links work and everything under way arrives soon.
+    /// Stops faults: all links work, and all data in flight arrives soon.
     pub fn calm(&mut self, now: Time) {
         self.blocked.clear();
         let ids: Vec<ConnId> = self.conns.keys().copied().collect();
@@ -417,41 +416,41 @@ impl Net {
         }
     }
 
-    /// When [`step`](Self::step) has something to do.
+    /// The next time at which [`step`](Self::step) has work.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
         self.agenda.next_at()
     }
 
-    /// Does the next thing that is due. It may lead to [notices](Self::poll_notice).
-    pub fn step(&mut self, now: Time, atlas: &mut Atlas) {
+    /// Processes the next due event, which may produce [notices](Self::poll_notice).
+    pub fn step(&mut self, now: Time, injector: &mut Atlas) {
         match self.agenda.pop_due(now) {
             None => {}
-            Some(Due::Syn(dial)) => self.on_syn(now, dial, atlas),
-            Some(Due::SynAck(dial, conn)) => self.on_syn_ack(now, dial, conn, atlas),
+            Some(Due::Syn(dial)) => self.on_syn(now, dial, injector),
+            Some(Due::SynAck(dial, conn)) => self.on_syn_ack(now, dial, conn, injector),
             Some(Due::Refused(dial) | Due::DialTimeout(dial)) => {
                 if let Some(Dial { host, attempt, .. }) = self.dials.remove(&dial) {
                     self.notices.push_back((host, Notice::ConnectFailed { attempt }));
                 }
             }
-            Some(Due::Arrive { conn, from }) => self.on_arrive(now, conn, from, atlas),
+            Some(Due::Arrive { conn, from }) => self.on_arrive(now, conn, from, injector),
             Some(Due::Ack { conn, from, bytes }) => self.on_ack(now, conn, from, bytes),
-            Some(Due::Reset { conn, end }) => self.on_reset(now, conn, end, atlas),
+            Some(Due::Reset { conn, end }) => self.on_reset(now, conn, end, injector),
             Some(Due::GiveUp { conn, end }) => {
                 let Some(found) = self.conns.get(&conn) else { return };
                 let (own, peer) = (found.ends[end].host, found.ends[1 - end].host);
                 let stuck = self.is_blocked(now, own, peer) || self.is_blocked(now, peer, own);
                 if found.pipes[end].unacked > 0 && stuck {
-                    self.on_reset(now, conn, end, atlas);
+                    self.on_reset(now, conn, end, injector);
                 }
             }
         }
     }
 
-    /// The next thing a host is to be told.
+    /// The next notice for a host.
     pub fn poll_notice(&mut self, now: Time, trace: &mut Trace) -> Option<(HostId, Notice)> {
         let (host, notice) = self.notices.pop_front()?;
-        trace.note(now, Some(host), &Note::Told(notice));
+        trace.note(now, Some(host), &Note::Notified(notice));
         Some((host, notice))
     }
 
@@ -464,15 +463,15 @@ impl Net {
         self.rng.span(20 * MICRO, 2 * MILLI)
     }
 
-    fn latency_with_faults(&mut self, now: Time, atlas: &mut Atlas) -> Time {
+    fn latency_with_faults(&mut self, now: Time, injector: &mut Atlas) -> Time {
         let mut after = self.latency();
-        if atlas.strike(Fault::NetDrop) {
+        if injector.strike(Fault::NetDrop) {
             after += 200 * MILLI * (1 << self.rng.below(4) as u32);
         }
-        if atlas.strike(Fault::NetDelay) {
+        if injector.strike(Fault::NetDelay) {
             after += self.rng.span(MILLI, SECOND);
         }
-        if atlas.strike(Fault::NetStall) {
+        if injector.strike(Fault::NetStall) {
             after += self.rng.span(SECOND, 10 * MINUTE);
         }
         now.plus(after)
@@ -482,13 +481,13 @@ impl Net {
         self.blocked.get(&(from, to)).is_some_and(|until| *until > now)
     }
 
-    /// When something that finds the link blocked tries again.
+    /// The retry time for a packet that finds the link blocked.
     fn retry_at(&mut self, from: HostId, to: HostId) -> Option<Time> {
         let until = self.blocked.get(&(from, to)).copied()?;
         Some(until.plus(self.rng.span(MILLI, SECOND)))
     }
 
-    fn on_syn(&mut self, now: Time, id: DialId, atlas: &mut Atlas) {
+    fn on_syn(&mut self, now: Time, id: DialId, injector: &mut Atlas) {
         let Some(Dial { host: dialer, to, .. }) = self.dials.get(&id) else { return };
         let (dialer, to) = (*dialer, *to);
         let target = self.hosts.iter().find(|(_, host)| host.addr == to.addr);
@@ -502,13 +501,13 @@ impl Net {
             return;
         }
         let answer = now.plus(self.latency());
-        if !listens || atlas.strike(Fault::NetRefuse) {
+        if !listens || injector.strike(Fault::NetRefuse) {
             self.agenda.push(answer, Due::Refused(id));
             return;
         }
         let conn = ConnId(self.next_id());
         let streams = [StreamId(self.next_id()), StreamId(self.next_id())];
-        let ghost = atlas.strike(Fault::NetGhost);
+        let ghost = injector.strike(Fault::NetGhost);
         let opening = if ghost { EndState::Gone } else { EndState::Opening };
         let ends = [
             End { host: dialer, stream: streams[0], state: opening },
@@ -523,7 +522,7 @@ impl Net {
         }
     }
 
-    fn on_syn_ack(&mut self, now: Time, dial: DialId, id: ConnId, atlas: &mut Atlas) {
+    fn on_syn_ack(&mut self, now: Time, dial: DialId, id: ConnId, injector: &mut Atlas) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let (dialer, target) = (conn.ends[0].host, conn.ends[1].host);
         if conn.ends[0].state != EndState::Opening {
@@ -537,18 +536,18 @@ impl Net {
         }
         let Some(Dial { host, attempt, .. }) = self.dials.remove(&dial) else {
             conn.ends[0].state = EndState::Gone;
-            atlas.happened(Fault::NetGhost);
+            injector.happened(Fault::NetGhost);
             self.forget_if_over(id);
             return;
         };
         conn.ends[0].state = EndState::Open;
         let stream = conn.ends[0].stream;
-        self.work.connections += 1;
+        self.stats.connections += 1;
         self.streams.insert(stream, (id, 0));
         self.notices.push_back((host, Notice::Connected { attempt, stream }));
     }
 
-    fn on_arrive(&mut self, now: Time, id: ConnId, from: usize, atlas: &mut Atlas) {
+    fn on_arrive(&mut self, now: Time, id: ConnId, from: usize, injector: &mut Atlas) {
         let Some(conn) = self.conns.get(&id) else { return };
         let (sender, receiver) = (conn.ends[from].host, conn.ends[1 - from].host);
         let state = conn.ends[1 - from].state;
@@ -564,7 +563,7 @@ impl Net {
                 self.agenda.push(now.plus(MILLI), Due::Arrive { conn: id, from });
             }
             EndState::Gone if !receiver_up => {
-                // Nobody answers: sent again, and one day given up.
+                // The receiver is down: retransmit, and eventually time out.
                 let gives_up = self.rng.below(100) == 0;
                 let at = now.plus(self.rng.span(SECOND, 4 * SECOND));
                 let end = from;
@@ -579,11 +578,11 @@ impl Net {
                 let at = now.plus(self.latency());
                 self.agenda.push(at, Due::Reset { conn: id, end: from });
             }
-            EndState::Open => self.deliver(id, from, atlas),
+            EndState::Open => self.deliver(id, from, injector),
         }
     }
 
-    fn deliver(&mut self, id: ConnId, from: usize, atlas: &mut Atlas) {
+    fn deliver(&mut self, id: ConnId, from: usize, injector: &mut Atlas) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let hosts = (conn.ends[from].host, conn.ends[1 - from].host);
         let (to, stream) = (hosts.1, conn.ends[1 - from].stream);
@@ -594,7 +593,7 @@ impl Net {
                 pipe.arrived.extend(bytes);
                 let newest = self.newest.entry(hosts).or_insert(id);
                 if *newest > id {
-                    atlas.happened(Fault::NetReorder);
+                    injector.happened(Fault::NetReorder);
                 }
                 *newest = id.max(*newest);
                 self.notices.push_back((to, Notice::Ready(stream)));
@@ -623,8 +622,8 @@ impl Net {
         }
     }
 
-    /// An end hears that its connection is reset; the other end may hear of it too.
-    fn on_reset(&mut self, now: Time, id: ConnId, end: usize, atlas: &mut Atlas) {
+    /// Resets one end of a connection. The reset may also reach the other end.
+    fn on_reset(&mut self, now: Time, id: ConnId, end: usize, injector: &mut Atlas) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let (own, peer) = (conn.ends[end].host, conn.ends[1 - end].host);
         if conn.ends[end].state != EndState::Open {
@@ -636,8 +635,8 @@ impl Net {
         if !peer_open {
             return;
         }
-        if self.is_blocked(now, own, peer) || atlas.draw(Fault::NetHalfOpen) {
-            atlas.happened(Fault::NetHalfOpen);
+        if self.is_blocked(now, own, peer) || injector.draw(Fault::NetHalfOpen) {
+            injector.happened(Fault::NetHalfOpen);
             return;
         }
         let at = now.plus(self.latency());
@@ -655,7 +654,7 @@ impl Net {
         self.forget_if_over(id);
     }
 
-    /// Drops the tail of what the end has sent, from any byte on, and ends what is left.
+    /// Truncates the end's data in flight at a random byte, then sends FIN.
     fn cut_and_finish(&mut self, now: Time, id: ConnId, end: usize) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let flight = &mut conn.pipes[end].flight;
@@ -674,12 +673,12 @@ impl Net {
         let pipe = &mut conn.pipes[end];
         pipe.flight.push_back(Segment::Fin);
         pipe.last_at = pipe.last_at.max(at);
-        // A cut may have left more arrivals planned than there are segments: they find nothing.
+        // After a truncation, more arrivals than segments may be scheduled. The extra ones are
+        // no-ops.
         self.agenda.push(pipe.last_at, Due::Arrive { conn: id, from: end });
     }
 
-    /// A connection neither end of which has a living node behind it is over, once what one of them
-    /// sent before can't reach the other any more.
+    /// Removes a connection once both ends are `Closed` or `Gone`.
     fn forget_if_over(&mut self, id: ConnId) {
         let over = |end: &End| matches!(end.state, EndState::Closed | EndState::Gone);
         if self.conns.get(&id).is_some_and(|conn| conn.ends.iter().all(over)) {

@@ -1,4 +1,4 @@
-//! A simulated machine: a node, its memory, its clock, and what stands between it and the world.
+//! A simulated machine: a node with its memory, its clock and its queues.
 //!
 //! ```text
 //!            boot                    pause
@@ -10,13 +10,11 @@
 //!
 //! # Invariants
 //!
-//! * Each boot starts a node from nothing but the program, a fresh region, fresh entropy and a
-//!   clock that begins anywhere. Whatever survives is on the disk.
-//! * Everything of a life that may point into its region is in its [`Life`], counted by the lease,
-//!   and gone before the next boot.
-//! * The clock a node sees never goes backwards within a life.
-//!
-//! What this module deliberately doesn't know: other machines, and when anything happens.
+//! * Each boot starts a node from only the program, a fresh region, fresh entropy and a clock with
+//!   an arbitrary origin. Only the disk persists.
+//! * Every value that may point into the region is in [`Life`], is counted by its `lease`, and is
+//!   dropped before the next boot.
+//! * A node's clock never goes backwards within one incarnation.
 
 use crate::sim::disk::RequestId;
 use crate::sim::region::{Lease, Lent, Region};
@@ -29,41 +27,41 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::MaybeUninit;
 use std::time::Duration;
 
-/// A node that can be looked at from outside, by checkers and workloads that know its type.
+/// A node that checkers and workloads can downcast to its concrete type.
 pub trait Guest: Node<'static> + Any {}
 
 impl<T: Node<'static> + Any> Guest for T {}
 
-/// What runs on a machine: makes its node anew at every boot.
+/// The software of a machine: creates a new node at every boot.
 pub trait Program {
     /// Bytes of memory a node is given.
     fn region_bytes(&self) -> usize;
 
-    /// How long a request may be under way after its node has crashed.
+    /// How long a request can remain in flight after its node has crashed.
     fn io_lifetime(&self) -> Duration {
         10 * MINUTE
     }
 
-    /// How long its node may act without hearing anything: a pause that is longer makes it one
-    /// that others have given up.
+    /// How long the node may act without renewing its lease. After a longer pause, the cluster may
+    /// have replaced it.
     fn lease(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Starts a node. What it carves from [`Boot::region`] it keeps to itself; see
+    /// Starts a node. Memory carved from [`Boot::region`] must not escape the node; see
     /// [`Region::lend`].
     fn start(&self, boot: Boot) -> Box<dyn Guest>;
 }
 
-/// What a node has when it starts.
+/// The resources of a booting node.
 pub struct Boot {
     /// All its memory.
     pub region: &'static mut [MaybeUninit<u8>],
-    /// The present, on its clock.
+    /// The current time on its clock.
     pub now: Instant,
-    /// Where it can be reached, at port 0.
+    /// Its address, with port 0.
     pub addr: Endpoint,
-    /// Tells the boots of one machine apart, as a boot id does; counts from 1.
+    /// The machine's boot count, starting at 1. Serves as a boot id.
     pub boots: u32,
     /// Size of the device in blocks.
     pub blocks: u64,
@@ -107,7 +105,7 @@ impl Clock {
         self.since = now;
     }
 
-    /// Stands still from now until `until`.
+    /// Stops the clock from `now` until `until`.
     pub fn freeze(&mut self, now: Time, until: Time) {
         self.shown = self.now(now).0;
         self.since = until;
@@ -119,56 +117,57 @@ impl Clock {
     }
 }
 
-/// What befalls a node at a moment of somebody's choosing.
+/// A fault that a scenario schedules for a node.
 #[derive(Debug, Clone, Copy)]
 pub enum Blow {
-    /// It stands still for so long.
+    /// The node pauses for this long.
     Pause(Duration),
-    /// It crashes, and its machine is booted after so long.
+    /// The node crashes, and its machine reboots after this long.
     Crash(Duration),
 }
 
-/// One life of a node: everything that ends with a crash.
+/// One incarnation of a node: all state that a crash destroys.
 pub struct Life {
-    // Dropped in this order: whatever points into the region goes before the last lease.
+    // Fields drop in this order, so references into the region are dropped before the last lease.
     /// The node.
     pub node: Lent<Box<dyn Guest>>,
-    /// Events it has not been told yet.
+    /// Events not yet delivered to the node.
     pub inbox: VecDeque<Lent<Event<'static>>>,
-    /// An action it has decided on, not yet carried out.
+    /// An action that the node has emitted and that has not been executed yet.
     pub held: Option<Lent<Action<'static>>>,
-    /// Requests at the disk. Their buffers wait here; the disk has copies.
+    /// Disk requests in flight. Their buffers stay here; the disk has copies.
     pub flying: BTreeMap<RequestId, Lent<BlockRequest<'static>>>,
     /// Its streams.
     pub streams: BTreeSet<StreamId>,
-    /// Until when it stands still.
+    /// End of the current pause.
     pub paused_until: Option<Time>,
-    /// Since when, if it does.
+    /// Start of the current pause.
     pub paused_at: Time,
-    /// What befalls it as soon as a write of it is under way.
+    /// The fault to inject as soon as the node has a write in flight.
     pub at_write: Option<Blow>,
-    /// It was woken past its lease, and has not done yet what it had decided on before.
+    /// The node resumed after its lease expired, and has not yet executed the actions from before
+    /// the pause.
     pub is_zombie: bool,
-    /// When it is stepped next, if that is planned, and the number of that plan. Older plans are
-    /// void.
+    /// Time and sequence number of the next scheduled step. Wake-ups with another number are
+    /// ignored.
     pub wake: Option<(Time, u64)>,
-    /// Counts this life's hold on the region.
+    /// Keeps the region lent to this incarnation.
     pub lease: Lease,
 }
 
 /// A machine.
 pub struct Machine {
-    /// What it is called in reports.
+    /// The name used in reports.
     pub name: String,
-    /// What runs on it.
+    /// The program that it boots.
     pub program: Box<dyn Program>,
-    /// Its clock, of this life.
+    /// The clock of the current incarnation.
     pub clock: Clock,
     /// The node, while there is one.
-    pub life: Option<Life>,
+    pub incarnation: Option<Life>,
     /// Boots so far.
     pub boots: u32,
-    /// Where on the disk its device begins. All machines share one, unless a copy is made of it.
+    /// First block of its device on the disk. Machines share one device unless attached to a copy.
     pub device: BlockNo,
     region: Region,
 }
@@ -182,7 +181,7 @@ impl Machine {
             name: name.to_owned(),
             program,
             clock: Clock::new(Time(0), Instant(0), 1_000_000),
-            life: None,
+            incarnation: None,
             boots: 0,
             device: BlockNo(0),
             region,
@@ -193,16 +192,16 @@ impl Machine {
     ///
     /// # Panics
     ///
-    /// When something of the life before is still there: a bug of the simulator.
+    /// If the previous incarnation still exists, which is a simulator bug.
     pub fn boot(&mut self, now: Time, clock: Clock, addr: Endpoint, blocks: u64, entropy: Rng) {
-        assert!(self.life.is_none(), "booted twice");
+        assert!(self.incarnation.is_none(), "booted twice");
         self.boots += 1;
         self.clock = clock;
         let (region, lease) = self.region.lend();
         let shown = self.clock.now(now);
         let boot = Boot { region, now: shown, addr, boots: self.boots, blocks, entropy };
         let node = Lent::new(self.program.start(boot), &lease);
-        self.life = Some(Life {
+        self.incarnation = Some(Life {
             node,
             inbox: VecDeque::new(),
             held: None,
@@ -217,16 +216,16 @@ impl Machine {
         });
     }
 
-    /// Ends the node's life; its memory is the machine's again.
+    /// Destroys the node and reclaims its memory.
     pub fn crash(&mut self) {
-        self.life = None;
-        assert!(!self.region.is_lent(), "a node's life left memory behind");
+        self.incarnation = None;
+        assert!(!self.region.is_lent(), "a crashed node still holds region memory");
     }
 
     /// Whether a node runs, and is not paused.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.paused_until.is_none())
+        self.incarnation.as_ref().is_some_and(|incarnation| incarnation.paused_until.is_none())
     }
 }
 
@@ -238,7 +237,7 @@ mod tests {
     use outrider_hal::Instant;
 
     #[test]
-    fn a_deadline_is_reached_and_not_before() {
+    fn when_returns_earliest_time_at_deadline() {
         let mut rng = Rng::new(3);
         for _ in 0..1000 {
             let rate = rng.within(990_000..=1_010_000);
@@ -252,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_clock_goes_on_where_it_stood() {
+    fn frozen_clock_resumes_from_same_value() {
         let mut clock = Clock::new(Time(0), Instant(100), 1_000_000);
         clock.freeze(Time(50), Time(500));
         assert_eq!(clock.now(Time(400)), Instant(150));

@@ -1,17 +1,16 @@
-//! A simulated machine with a mount: what stands between a mount's core and its users, as plain as
-//! can be. It lends memory, looks up groups, and moves file data on the simulated disk.
+//! A minimal simulated front end for a mount's core. It provides request buffers, answers
+//! credential queries, and performs file data I/O on the simulated disk.
 //!
 //! # Invariants
 //!
-//! * Requests enter the mount in the order in which they came, as far as there is memory to lend.
-//! * The device of a read-only mount can't be written: whoever tries has a bug.
-//! * A partial block is read before it is written; one that means nothing yet is filled with zeros.
-//! * Half of the writes are answered before they are on the disk: they are *behind*. Those go there
-//!   one after the other. Whatever else this machine wants of their blocks comes after them, and so
-//!   does a flush.
-//! * Each block that was read is kept, and stands in for the disk's as long as the mount lets it.
-//!
-//! What this module deliberately doesn't know: what an operation should answer.
+//! * Requests are submitted to the mount in arrival order, as buffers become available.
+//! * A read-only mount never writes to the device; `poll_action` asserts this.
+//! * A partial block write is a read-modify-write. A newly allocated block is zero-filled instead.
+//! * Half of the writes use write-behind: they are acknowledged before they reach the disk, and are
+//!   then written in order. Later I/O of this machine to their blocks waits for them, as do
+//!   flushes.
+//! * Every block that was read is cached. The cached copy replaces the disk's for as long as the
+//!   mount's epochs allow.
 
 use crate::model::{Done, User};
 use crate::sim::rng::Rng;
@@ -35,18 +34,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Bytes of one piece of memory that is lent.
+/// Size of a request buffer.
 pub const LENT_BYTES: usize = 1 << 17;
-/// Pieces of it.
+/// Number of request buffers.
 const LENT: u32 = 4;
-/// Blocks in which file data is moved.
+/// Number of block buffers for file data I/O.
 const BUFFERS: u32 = 4;
 /// Tags of the platform's own block requests start here.
 const TAG_BASE: u64 = 1 << 40;
-/// That of what is behind.
+/// The tag of write-behind requests.
 const TAG_BEHIND: Tag = Tag(u64::MAX);
 
-/// Such a mount is evicted soon, and looks for what nobody uses often.
+/// Short timeouts, for quick evictions and frequent orphan scans.
 pub const TIMING: MountTiming = MountTiming {
     lease: Duration::from_secs(4),
     renew: Duration::from_secs(1),
@@ -54,20 +53,20 @@ pub const TIMING: MountTiming = MountTiming {
     ..MountTiming::NORMAL
 };
 
-/// A request of a user.
+/// A user's request.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// Who asks.
+    /// The caller.
     pub user: User,
-    /// What times become.
+    /// The time for timestamps.
     pub now: Time,
-    /// What is asked.
+    /// The operation.
     pub op: Op,
-    /// What comes with it: a symlink's target, an attribute's value, the bytes of a write.
+    /// The payload: a symlink target, an xattr value or the data of a write.
     pub data: Vec<u8>,
 }
 
-/// How much a mount learns of the threads whose calls its kernel has checked.
+/// The caller credentials that a mount can see for kernel-checked requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Visibility {
     /// Everything.
@@ -78,7 +77,7 @@ pub enum Visibility {
     Mapped,
 }
 
-/// Part of a block to be moved.
+/// I/O to all or part of one block.
 #[derive(Debug, Clone)]
 struct Piece {
     blkno: Option<BlockNo>,
@@ -88,7 +87,7 @@ struct Piece {
     epochs: Option<Epochs>,
 }
 
-/// A request at work.
+/// A request in progress.
 struct Running {
     call: Call,
     /// Bytes written so far.
@@ -96,13 +95,13 @@ struct Running {
     /// Bytes read so far.
     read: Vec<u8>,
     pieces: VecDeque<Piece>,
-    /// A transfer is under way, and how it has gone so far.
+    /// The result so far of the transfer in progress, if any.
     moving: Option<Result<(), IoError>>,
-    /// A block request of it is at the disk.
+    /// The request has block I/O in flight.
     at_disk: bool,
 }
 
-/// Part of a block that was said to be written.
+/// A write to one block that was acknowledged but has not reached the disk.
 struct Behind {
     piece: Piece,
     bytes: Vec<u8>,
@@ -116,39 +115,39 @@ pub struct Platform {
     buffers: Vec<&'static mut Block>,
     waiting: VecDeque<(u64, Call)>,
     running: BTreeMap<u64, Running>,
-    /// How calls have ended, until that is taken.
+    /// Results of completed calls, until taken.
     done: BTreeMap<u64, Result<Done, OpError>>,
-    /// What holds of those answers.
+    /// The TTLs of those results.
     valid: BTreeMap<u64, Valid>,
-    /// What the kernel is to forget.
+    /// Pending kernel cache invalidations.
     pub recalls: VecDeque<Recall>,
     actions: VecDeque<Action<'static>>,
-    /// What is behind; the first is at the disk if it says so.
+    /// The write-behind queue. Its head is in flight if `is_writing`.
     behind: VecDeque<Behind>,
     is_writing: bool,
-    /// Something of it could not be written: the next flush fails.
+    /// A write-behind write was lost, so the next flush fails.
     is_lost: bool,
-    /// Requests of the mount that wait for what is behind.
+    /// Block requests of the mount that wait for the write-behind queue.
     after: VecDeque<BlockRequest<'static>>,
-    /// Blocks that were read, and not written from here since.
+    /// Cached blocks: read, and not written by this machine since.
     kept: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
     ids: u64,
-    /// Flushes that are still to fail.
+    /// Number of upcoming flushes that fail.
     pub flushes_to_fail: u32,
-    /// The threads of calls that a kernel has checked.
+    /// The calling thread of each kernel-checked call.
     threads: BTreeMap<u64, u32>,
-    /// What the mount learns of them.
+    /// The credentials that the mount can see for those threads.
     pub visibility: Visibility,
     /// The host's `fs.protected_regular`.
     pub protected_regular: u8,
 }
 
 impl Platform {
-    /// Carves a mount and what lies around it.
+    /// Carves a mount and its buffers.
     ///
     /// # Errors
     ///
-    /// Those of the mount.
+    /// Those of starting the mount.
     pub fn carve(
         arena: &mut Arena<'static>,
         limits: &MountLimits,
@@ -184,7 +183,7 @@ impl Platform {
         })
     }
 
-    /// What a mount is told at its start, drawn for this life.
+    /// A mount configuration with a random nonce and secret.
     #[must_use]
     pub fn config(
         volume: outrider_core::format::super_block::Super,
@@ -205,14 +204,14 @@ impl Platform {
         }
     }
 
-    /// Takes a call; returns its number.
+    /// Queues a call and returns its id.
     pub fn call(&mut self, call: Call) -> u64 {
         self.ids += 1;
         self.waiting.push_back((self.ids, call));
         self.ids
     }
 
-    /// Takes a call of this thread that a kernel has checked; returns its number.
+    /// Queues a kernel-checked call from thread `pid` and returns its id.
     pub fn call_checked(&mut self, call: Call, pid: u32) -> u64 {
         let id = self.call(call);
         self.threads.insert(id, pid);
@@ -232,7 +231,7 @@ impl Platform {
         }
     }
 
-    /// Nobody waits for a call any more. It ends soon, in this way or another.
+    /// Interrupts a call. It completes soon, either normally or as interrupted.
     pub fn interrupt(&mut self, now: Instant, id: u64) {
         match self.waiting.iter().position(|(waiting, _)| *waiting == id) {
             Some(at) => {
@@ -243,13 +242,13 @@ impl Platform {
         }
     }
 
-    /// Whether a call has ended.
+    /// Whether a call has completed.
     #[must_use]
     pub fn has_ended(&self, id: u64) -> bool {
         self.done.contains_key(&id)
     }
 
-    /// How a call has ended: once, when it has.
+    /// Removes and returns the result of a completed call.
     pub fn take(&mut self, id: u64) -> Option<Result<Done, OpError>> {
         self.valid.remove(&id);
         self.done.remove(&id).inspect(|_| {
@@ -257,19 +256,19 @@ impl Platform {
         })
     }
 
-    /// What holds of the answer to a call that has ended and was not taken.
+    /// The TTLs of a completed call's result that has not been taken.
     #[must_use]
     pub fn valid(&self, id: u64) -> Valid {
         self.valid.get(&id).copied().unwrap_or_default()
     }
 
-    /// Whether no call is waiting or at work.
+    /// Whether no call or write-behind write is pending.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.running.is_empty() && self.behind.is_empty()
     }
 
-    /// What it is doing, for people.
+    /// A summary of the state, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let ops: Vec<_> = self.running.values().map(|at| (&at.call.op, at.moving)).collect();
@@ -283,8 +282,8 @@ impl Platform {
                 return self.waiting.push_front((id, call));
             }
             let forget = matches!(call.op, Op::Forget { .. });
-            let brings = matches!(call.op, Op::Symlink { .. } | Op::Setxattr { .. });
-            let takes = matches!(
+            let has_input = matches!(call.op, Op::Symlink { .. } | Op::Setxattr { .. });
+            let has_output = matches!(
                 call.op,
                 Op::Readlink { .. }
                     | Op::Readdir { .. }
@@ -292,9 +291,9 @@ impl Platform {
                     | Op::Listxattr { .. }
                     | Op::Query(_)
             );
-            let lent = if brings || takes { self.lent.pop() } else { None };
+            let lent = if has_input || has_output { self.lent.pop() } else { None };
             let lent = lent.map(|buf| {
-                let len = if brings { call.data.len() } else { 0 };
+                let len = if has_input { call.data.len() } else { 0 };
                 buf[..len].copy_from_slice(&call.data[..len]);
                 Lent { buf, len }
             });
@@ -335,7 +334,7 @@ impl Platform {
         let mut any = false;
         while let Some((RequestId(id), answer)) = self.mount.poll_answer() {
             any = true;
-            let running = self.running.get_mut(&id).expect("it is at work");
+            let running = self.running.get_mut(&id).expect("the request is running");
             match answer {
                 Answer::Done { result, lent, valid } => {
                     self.valid.insert(id, valid);
@@ -384,12 +383,12 @@ impl Platform {
         any
     }
 
-    /// Whether something is still to be written to this block.
+    /// Whether the write-behind queue has a write to this block.
     fn is_behind(&self, blkno: BlockNo) -> bool {
         self.behind.iter().any(|behind| behind.piece.blkno == Some(blkno))
     }
 
-    /// Whether a request of the mount must come after what is behind.
+    /// Whether a block request of the mount must wait for the write-behind queue.
     fn waits(&self, request: &BlockRequest<'_>) -> bool {
         match request.op {
             BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.is_behind(blkno),
@@ -397,8 +396,8 @@ impl Platform {
         }
     }
 
-    /// Goes on with what is behind while the mount may write, and with what waits for that. A mount
-    /// that has ended writes nothing any more.
+    /// Advances the write-behind queue while the mount's lease is valid, and releases requests that
+    /// waited for it. Discards the queue if the mount has terminated.
     fn catch_up(&mut self, now: Instant) {
         let has_ended = matches!(
             self.mount.state(),
@@ -413,7 +412,7 @@ impl Platform {
             && let Some(Behind { piece, bytes }) = self.behind.front()
             && let Some(buffer) = self.buffers.pop()
         {
-            let blkno = piece.blkno.expect("nobody writes to a hole");
+            let blkno = piece.blkno.expect("a write has a block");
             let op = if piece.fresh || piece.within.len() == BLOCK_BYTES {
                 buffer.0.fill(0);
                 buffer.0[piece.within.clone()].copy_from_slice(bytes);
@@ -433,7 +432,7 @@ impl Platform {
     }
 
     fn on_behind(&mut self, done: Completion<'static>) {
-        let Behind { piece, bytes } = self.behind.front().expect("it is at the disk");
+        let Behind { piece, bytes } = self.behind.front().expect("a deferred write is in flight");
         match done.op {
             BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
                 buffer.0[piece.within.clone()].copy_from_slice(bytes);
@@ -441,7 +440,7 @@ impl Platform {
                 return self.actions.push_back(Action::Block(BlockRequest { tag: TAG_BEHIND, op }));
             }
             BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) => self.buffers.push(buffer),
-            BlockOp::Flush => unreachable!("it flushes nothing"),
+            BlockOp::Flush => unreachable!("the platform issues no flushes"),
         }
         self.is_lost |= done.result.is_err();
         self.is_writing = false;
@@ -449,7 +448,7 @@ impl Platform {
         self.mount.note_behind(!self.behind.is_empty());
     }
 
-    /// Goes on with all transfers; says whether one has ended.
+    /// Advances all transfers. Returns whether one completed.
     fn move_data(&mut self, now: Instant) -> bool {
         let mut ended = false;
         let behind: BTreeSet<BlockNo> =
@@ -473,7 +472,7 @@ impl Platform {
                 ended = true;
                 continue;
             };
-            let blkno = piece.blkno.expect("holes were passed");
+            let blkno = piece.blkno.expect("holes were skipped");
             if behind.contains(&blkno) {
                 continue;
             }
@@ -495,9 +494,9 @@ impl Platform {
 
     fn on_data(&mut self, done: Completion<'static>) {
         let id = done.tag.0 - TAG_BASE;
-        let running = self.running.get_mut(&id).expect("it is at work");
+        let running = self.running.get_mut(&id).expect("the request is running");
         running.at_disk = false;
-        let piece = running.pieces.front().cloned().expect("it is being moved");
+        let piece = running.pieces.front().cloned().expect("a block I/O is pending");
         match done.op {
             BlockOp::Read(blkno, buffer) => {
                 if piece.direction == Direction::Write && done.result.is_ok() {
@@ -520,7 +519,7 @@ impl Platform {
                 running.moved += piece.within.len();
                 self.buffers.push(buffer);
             }
-            BlockOp::Flush => unreachable!("it flushes nothing"),
+            BlockOp::Flush => unreachable!("the platform issues no flushes"),
         }
         running.pieces.pop_front();
         if let Err(error) = done.result {
@@ -531,12 +530,12 @@ impl Platform {
 
 /// Puts the next bytes of a write into a block.
 fn fill(running: &Running, block: &mut Block) {
-    let piece = running.pieces.front().expect("it is being moved");
+    let piece = running.pieces.front().expect("a block I/O is pending");
     let bytes = &running.call.data[running.moved..][..piece.within.len()];
     block.0[piece.within.clone()].copy_from_slice(bytes);
 }
 
-/// A transfer block by block.
+/// Splits a transfer into per-block I/Os.
 fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
     let mut pieces = VecDeque::new();
     let block = BLOCK_BYTES as u64;

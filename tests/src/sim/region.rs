@@ -1,16 +1,15 @@
-//! The memory of a simulated node: lent to one life of it, reclaimed when nothing of that life is
-//! left.
+//! The memory of a simulated node: lent to one incarnation, and reclaimed once that is dropped.
 //!
-//! A node is a `Node<'static>`, because requests with its buffers travel through queues that
-//! outlive any borrow. Real hosts leak one region and run until they die; a simulated host restarts
-//! a hundred thousand times, and each life carves the same memory again.
+//! A node is a `Node<'static>`, because requests that hold its buffers pass through queues that
+//! outlive any borrow. A real host leaks one region and runs until it exits. A simulated host
+//! restarts a hundred thousand times, so each incarnation must reuse the same memory.
 //!
 //! # Invariants
 //!
-//! * A region is lent to one life at a time.
-//! * Whatever may hold a reference into the region is kept in a [`Lent`] or dropped before one, and
-//!   each of them counts. The region is lent again, or freed, only when the count is back to none;
-//!   otherwise lending panics, and dropping leaks.
+//! * A region is lent to one incarnation at a time.
+//! * Every value that may reference the region is wrapped in a [`Lent`] or dropped before one, and
+//!   each `Lent` holds a [`Lease`]. The region is lent again or freed only when no lease is left.
+//!   Otherwise lending panics and dropping leaks.
 #![allow(unsafe_code)]
 
 use outrider_hal::{BLOCK_BYTES, Block};
@@ -21,12 +20,12 @@ use std::rc::Rc;
 
 type Memory = Vec<MaybeUninit<Block>>;
 
-/// Pieces of memory that a thread keeps for later hosts, at the most.
+/// Maximum number of allocations in a thread's pool.
 const KEPT_MAX: usize = 16;
 
 std::thread_local! {
-    /// Memory of hosts that are gone, for the hosts of the next world: what the system gives anew
-    /// it has to clear first.
+    /// Allocations of dropped hosts, reused by the next world because the kernel has to zero fresh
+    /// memory.
     static KEPT: RefCell<Vec<Memory>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -37,7 +36,7 @@ pub struct Region {
     lease: Rc<()>,
 }
 
-/// A share in a lent region. The memory is not reclaimed while one of them lives.
+/// A counted reference to a lent region. The memory is not reclaimed while one exists.
 #[derive(Debug, Clone)]
 pub struct Lease {
     _count: Rc<()>,
@@ -51,7 +50,7 @@ pub struct Lent<T> {
 }
 
 impl Region {
-    /// Memory for at least so many bytes.
+    /// Allocates at least `bytes` bytes.
     #[must_use]
     pub fn new(bytes: usize) -> Region {
         let blocks = bytes.div_ceil(BLOCK_BYTES);
@@ -67,22 +66,22 @@ impl Region {
         Region { memory, lease: Rc::new(()) }
     }
 
-    /// Whether something of the life it was lent to is left.
+    /// Whether a lease on the region still exists.
     #[must_use]
     pub fn is_lent(&self) -> bool {
         Rc::strong_count(&self.lease) > 1
     }
 
-    /// Lends the memory to a new life.
+    /// Lends the memory to a new incarnation.
     ///
-    /// The borrower keeps what it carves from it inside values that are dropped before the last
-    /// clone of the lease, and nowhere else: not in a static, not leaked, not in another host.
+    /// The borrower must keep references to the memory only in values that are dropped before the
+    /// last clone of the lease: not in a static, not leaked, and not in another host.
     ///
     /// # Panics
     ///
-    /// When the memory is lent already.
+    /// If the memory is already lent.
     pub fn lend(&mut self) -> (&'static mut [MaybeUninit<u8>], Lease) {
-        assert!(!self.is_lent(), "a former life still holds memory of this region");
+        assert!(!self.is_lent(), "an earlier incarnation still holds memory of this region");
         let bytes = self.memory.len() * BLOCK_BYTES;
         let start = self.memory.as_mut_ptr().cast::<MaybeUninit<u8>>();
         let lease = Lease { _count: self.lease.clone() };
@@ -96,7 +95,7 @@ impl Region {
     }
 }
 
-/// Where there are none it is only slower.
+/// Requests huge pages. Failure only costs speed.
 fn ask_for_huge_pages(memory: &mut Memory) {
     let bytes = memory.len() * BLOCK_BYTES;
     // SAFETY: this range is the Vec's own, and the advice changes nothing that is in it.
@@ -119,12 +118,12 @@ impl Drop for Region {
 }
 
 impl<T> Lent<T> {
-    /// Counts a value that belongs to the life that has this lease.
+    /// Ties a value to the incarnation that holds `lease`.
     pub fn new(value: T, lease: &Lease) -> Lent<T> {
         Lent { value, lease: lease.clone() }
     }
 
-    /// Hands the value to a function that keeps it inside the same life.
+    /// Passes the value to a function, which must keep it within the same incarnation.
     pub fn hand_over<R>(self, to: impl FnOnce(T, &Lease) -> R) -> R {
         to(self.value, &self.lease)
     }
@@ -134,7 +133,7 @@ impl<T> Lent<T> {
         &self.value
     }
 
-    /// The value, to work on in place.
+    /// The value, mutably.
     pub fn value_mut(&mut self) -> &mut T {
         &mut self.value
     }
@@ -146,26 +145,27 @@ mod tests {
     use outrider_core::arena::Arena;
 
     #[test]
-    fn a_region_is_carved_again_by_each_life() {
+    fn region_is_reused_by_each_incarnation() {
         let mut region = Region::new(3 * 4096);
         let mut first_at = None;
-        for life in 0..100_000u32 {
+        for incarnation in 0..100_000u32 {
             let (memory, lease) = region.lend();
             let at = memory.as_ptr().addr();
             assert_eq!(*first_at.get_or_insert(at), at);
-            let carved = Arena::new(memory).unwrap().slice(16, |index| index ^ life).unwrap();
+            let carved =
+                Arena::new(memory).unwrap().slice(16, |index| index ^ incarnation).unwrap();
             let lent = Lent::new(carved, &lease);
             drop(lease);
             assert!(region.is_lent());
-            assert_eq!(lent.value()[3], 3 ^ life);
+            assert_eq!(lent.value()[3], 3 ^ incarnation);
             drop(lent);
             assert!(!region.is_lent());
         }
     }
 
     #[test]
-    #[should_panic = "a former life still holds memory"]
-    fn a_region_is_not_lent_twice() {
+    #[should_panic = "an earlier incarnation still holds memory"]
+    fn lending_twice_panics() {
         let mut region = Region::new(1);
         let _first = region.lend();
         let _second = region.lend();

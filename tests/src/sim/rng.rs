@@ -1,14 +1,14 @@
 //! Pseudo-random numbers: xoshiro256** (Blackman and Vigna, 2018), seeded through splitmix64.
 //!
-//! Written out here rather than taken from a crate because a seed in the regression list must mean
-//! the same run for ever.
+//! Implemented here instead of taken from a crate, because a seed in the regression list must
+//! always produce the same run.
 //!
 //! # Invariants
 //!
-//! * Every number is a function of the seed. Probabilities are integers, so no rounding mode and no
-//!   math library has a say.
-//! * Each component of the world has a generator of its own, [forked](Rng::fork) by name: one more
-//!   draw in the network doesn't change what the disk draws.
+//! * Every number is a function of the seed. Probabilities are integers, so results do not depend
+//!   on rounding modes or math libraries.
+//! * Each component of the world has its own generator, [forked](Rng::fork) by name. An extra draw
+//!   in the network does not change the disk's draws.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use std::time::Duration;
 pub struct Chance(pub u32);
 
 impl Chance {
-    /// It doesn't happen.
+    /// Probability 0.
     pub const NEVER: Chance = Chance(0);
-    /// One time out of two.
+    /// Probability 1/2.
     pub const EVEN: Chance = Chance(500_000);
-    /// It always happens.
+    /// Probability 1.
     pub const ALWAYS: Chance = Chance(1_000_000);
 }
 
@@ -58,7 +58,7 @@ impl Rng {
         Rng::new(seed ^ self.state[0].rotate_left(17) ^ self.state[2])
     }
 
-    /// Any number.
+    /// A uniformly distributed number.
     pub fn number(&mut self) -> u64 {
         let result = self.state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let t = self.state[1] << 17;
@@ -73,7 +73,7 @@ impl Rng {
 
     /// A number below `bound`, which is not zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing lies below zero");
+        assert!(bound > 0, "bound must be positive");
         ((u128::from(self.number()) * u128::from(bound)) >> 64) as u64
     }
 
@@ -83,16 +83,15 @@ impl Rng {
         if width == u64::MAX { self.number() } else { range.start() + self.below(width + 1) }
     }
 
-    /// Whether something of this probability happens now.
+    /// Returns true with this probability.
     pub fn chance(&mut self, chance: Chance) -> bool {
         self.below(1_000_000) < u64::from(chance.0)
     }
 
-    /// A duration between the two, each order of magnitude equally likely, so that short ones
-    /// happen beside very long ones.
+    /// A log-uniform duration between `min` and `max`, so that both short and very long ones occur.
     pub fn span(&mut self, min: Duration, max: Duration) -> Duration {
         let (min, max) = (min.as_nanos() as u64, max.as_nanos() as u64);
-        assert!(min <= max, "a span is given as shortest, longest");
+        assert!(min <= max, "min must not exceed max");
         let bits = |nanos: u64| u64::from(64 - nanos.leading_zeros());
         let width = self.within(bits(min)..=bits(max));
         let top = if width == 0 { 0 } else { u64::MAX >> (64 - width) };
@@ -120,9 +119,9 @@ mod tests {
     use super::{Chance, Rng};
     use crate::sim::time::{MILLI, MINUTE};
 
-    /// The reference implementation, run by hand from the state splitmix64 makes of 0.
+    /// The expected values come from the reference implementation, seeded with splitmix64(0).
     #[test]
-    fn a_seed_means_the_same_for_ever() {
+    fn output_matches_reference_vector() {
         let mut rng = Rng::new(0);
         let drawn: Vec<u64> = (0..3).map(|_| rng.number()).collect();
         assert_eq!(drawn, [0x99ec_5f36_cb75_f2b4, 0xbf6e_1f78_4956_452a, 0x1a5f_849d_4933_e6e0]);
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_kept() {
+    fn draws_stay_in_range() {
         let mut rng = Rng::new(1);
         let mut long = 0;
         for _ in 0..10_000 {

@@ -1,11 +1,11 @@
-//! Virtual time, and the agenda of what happens in it.
+//! Virtual time and the event queue.
 //!
 //! # Invariants
 //!
-//! * [`Time`] is the simulator's own: no node ever sees it. A node sees its own drifting
-//!   [`Instant`](outrider_hal::Instant), made from it by the host's clock.
-//! * An [`Agenda`] gives its entries back in order of time, entries of one time in the order they
-//!   were put in. Nothing else decides the order: no hash, no address.
+//! * [`Time`] is internal to the simulator. A node sees only the drifting
+//!   [`Instant`](outrider_hal::Instant) that its host's clock derives from it.
+//! * An [`Agenda`] returns entries in time order, and in insertion order for equal times. The order
+//!   never depends on a hash or an address.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,7 +45,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// What is going to happen, in order.
+/// A queue of future events, ordered by time.
 #[derive(Debug)]
 pub struct Agenda<T> {
     entries: BTreeMap<(Time, u64), T>,
@@ -53,13 +53,13 @@ pub struct Agenda<T> {
 }
 
 impl<T> Agenda<T> {
-    /// An empty agenda.
+    /// An empty queue.
     #[must_use]
     pub fn new() -> Agenda<T> {
         Agenda { entries: BTreeMap::new(), entries_ever: 0 }
     }
 
-    /// Notes that `what` happens at `at`.
+    /// Schedules `what` at `at`.
     pub fn push(&mut self, at: Time, what: T) {
         self.entries.insert((at, self.entries_ever), what);
         self.entries_ever += 1;
@@ -83,7 +83,7 @@ impl<T> Agenda<T> {
         self.entries.len()
     }
 
-    /// Whether nothing is going to happen.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -101,7 +101,7 @@ mod tests {
     use super::{Agenda, Time};
 
     #[test]
-    fn entries_come_in_order_of_time_then_of_arrival() {
+    fn entries_are_ordered_by_time_then_insertion() {
         let mut agenda = Agenda::new();
         for (at, what) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             agenda.push(Time(at), what);

@@ -1,10 +1,10 @@
-//! What a run looked like from outside: one hash of everything observable, and a text on request.
+//! The trace of a run: a hash of all observable events, and optionally their text.
 //!
 //! # Invariants
 //!
-//! * Whatever a node does, and whatever is done to it, is noted: two runs with one hash did the
-//!   same things at the same times in the same order.
-//! * Keeping the text changes nothing else about a run.
+//! * Every input and output of a node is recorded, so two runs with the same hash had the same
+//!   events at the same times in the same order.
+//! * Keeping the text does not affect the run.
 
 use crate::sim::time::Time;
 use outrider_core::crc32c::crc32c;
@@ -22,7 +22,7 @@ impl fmt::Display for HostId {
     }
 }
 
-/// Stands for bytes in a note: two equal digests are taken for equal bytes.
+/// Represents bytes in the trace. Equal digests are assumed to mean equal bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Digest {
     len: u32,
@@ -69,7 +69,7 @@ impl Trace {
         self.to_stdout = true;
     }
 
-    /// Notes that something happened, at a host or to the world.
+    /// Records an event of one host or, with `None`, of the whole world.
     pub fn note<N: Hash + fmt::Debug + ?Sized>(&mut self, now: Time, at: Option<HostId>, note: &N) {
         now.hash(&mut self.hasher);
         at.hash(&mut self.hasher);
@@ -87,13 +87,13 @@ impl Trace {
         }
     }
 
-    /// The hash of everything noted so far.
+    /// The hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hasher.finish()
     }
 
-    /// How many notes there were.
+    /// Number of events so far.
     #[must_use]
     pub fn notes_ever(&self) -> u64 {
         self.notes_ever
@@ -118,7 +118,7 @@ mod tests {
     use crate::sim::time::Time;
 
     #[test]
-    fn the_hash_tells_time_place_and_content_apart() {
+    fn hash_depends_on_time_host_and_content() {
         let hash = |now, at, bytes: &[u8], text: bool| {
             let mut trace = Trace::new();
             if text {

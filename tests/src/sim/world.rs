@@ -1,21 +1,18 @@
-//! A simulated world: machines, one disk, one network, virtual time, and what goes wrong.
+//! A simulated world: machines, one disk, one network, virtual time and fault injection.
 //!
-//! Each turn takes the earliest thing that is due, lets it happen, and then lets the machine it
-//! concerns do what a driver does: hand over events, step the node, carry out its actions, move the
-//! bytes of its streams. Faults come in at three places: inside disk and network, at a timer for
-//! what befalls whole machines, and between any two effects of a node.
+//! Each turn processes the earliest due event. The affected machine then runs a driver round: it
+//! delivers events, steps the node, executes its actions and transfers stream bytes. Faults are
+//! injected in three places: inside the disk and the network, on a timer for whole machines, and
+//! between any two effects of a node.
 //!
 //! # Invariants
 //!
-//! * A run is a function of its seed, its programs and its promise. Its [trace](World::trace) hash
-//!   says whether two runs were the same.
-//! * Time never stands still for ever: each step of a node costs some.
-//! * A paused machine does nothing and is told nothing; what the disk and the network do for it
-//!   goes on. An action it had decided on before the pause is carried out after it, unseen by the
-//!   node.
-//! * After [`settle`](World::settle) began, nothing goes wrong any more, and every machine runs.
-//!
-//! What this module deliberately doesn't know: what the nodes are for.
+//! * A run is a function of its seed, its programs and its [`Promise`]. The [trace](World::trace)
+//!   hash shows whether two runs were identical.
+//! * Time always advances: every step of a node takes some.
+//! * A paused machine runs nothing and receives no events, but its disk and network I/O continues.
+//!   An action emitted before the pause is executed after it, before the node can react.
+//! * Once [`settle`](World::settle) has begun, no fault is injected and every machine runs.
 
 use crate::check::{Checker, Violation};
 use crate::sim::disk::{Command, Disk, Done};
@@ -36,12 +33,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Turns a world may take to settle, as a bound on livelocks.
+/// Maximum number of turns to settle, which detects livelocks.
 const SETTLE_TURNS_MAX: u64 = 20_000_000;
 
-/// Does something to the nodes from outside, as users do.
+/// Drives the nodes from outside, as users do.
 pub trait Workload {
-    /// Acts, and says when to be called again.
+    /// Runs one step of the workload. Returns the delay until the next, if any.
     fn tick(&mut self, world: &mut World) -> Option<Duration>;
 }
 
@@ -69,18 +66,18 @@ enum Note {
     Calm,
 }
 
-/// What may come between a node's decision and its effect.
+/// A fault between a node's emitting an action and its execution.
 enum Interruption {
     Crash(Fault),
     Pause(Fault),
-    /// What was to befall the node at its next write.
+    /// The fault scheduled for the node's next write.
     Blow(Blow),
 }
 
-/// How much has happened to the machines.
+/// Machine statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WorldWork {
-    /// Things that happened.
+    /// Events processed.
     pub turns: u64,
     /// Boots of nodes.
     pub boots: u64,
@@ -88,11 +85,11 @@ pub struct WorldWork {
     pub steps: u64,
     /// Crashes of nodes.
     pub crashes: u64,
-    /// Nodes that were paused and have gone on.
+    /// Resumes from a pause.
     pub wakeups: u64,
-    /// Those of them with writes in their queues, decided on or submitted before.
+    /// Resumes with writes that were emitted or submitted before the pause and are still pending.
     pub zombies: u64,
-    /// Those of these that were paused for longer than their lease.
+    /// Resumes with pending writes after a pause longer than the node's lease.
     pub late_zombies: u64,
 }
 
@@ -101,45 +98,45 @@ pub struct World {
     now: Time,
     rng: Rng,
     trace: Trace,
-    atlas: Atlas,
+    injector: Atlas,
     disk: Disk,
     net: Net,
     machines: Vec<Machine>,
     agenda: Agenda<Happening>,
     isolated_until: BTreeMap<HostId, Time>,
-    /// A copy of the device: where it begins, and its size.
+    /// First block and size of the device's copy.
     copy: Option<(BlockNo, u64)>,
     plans_ever: u64,
     checkers: Vec<Box<dyn Checker>>,
     workload: Option<Box<dyn Workload>>,
     violation: Option<Violation>,
     settle_turns_max: u64,
-    work: WorldWork,
+    stats: WorldWork,
 }
 
 impl World {
-    /// A world in which whatever the promise allows may go wrong, with knobs drawn from the seed.
+    /// A world with the faults that `promise` allows, at probabilities drawn from the seed.
     #[must_use]
     pub fn new(seed: u64, promise: Promise, image: Image) -> World {
         let root = Rng::new(seed);
-        let atlas = Atlas::swarm(&root, promise);
-        World::with_atlas(&root, atlas, image)
+        let injector = Atlas::swarm(&root, promise);
+        World::with_atlas(&root, injector, image)
     }
 
-    /// A world in which nothing goes wrong by itself.
+    /// A world without random faults.
     #[must_use]
     pub fn calm(seed: u64, image: Image) -> World {
         World::new(seed, Promise::nothing(), image)
     }
 
-    /// A world with these knobs.
+    /// A world with this fault injector.
     #[must_use]
-    pub fn with_atlas(root: &Rng, atlas: Atlas, image: Image) -> World {
+    pub fn with_atlas(root: &Rng, injector: Atlas, image: Image) -> World {
         World {
             now: Time(0),
             rng: root.fork("world"),
             trace: Trace::new(),
-            atlas,
+            injector,
             disk: Disk::new(root, image),
             net: Net::new(root),
             machines: Vec::new(),
@@ -151,7 +148,7 @@ impl World {
             workload: None,
             violation: None,
             settle_turns_max: SETTLE_TURNS_MAX,
-            work: WorldWork::default(),
+            stats: WorldWork::default(),
         }
     }
 
@@ -181,7 +178,7 @@ impl World {
         self.settle_turns_max = turns_max;
     }
 
-    /// The present.
+    /// The current time.
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
@@ -198,7 +195,7 @@ impl World {
         &self.disk
     }
 
-    /// The disk, to record it or to damage it.
+    /// The disk, for recording or corrupting it.
     pub fn disk_mut(&mut self) -> &mut Disk {
         &mut self.disk
     }
@@ -209,16 +206,16 @@ impl World {
         &self.net
     }
 
-    /// What went wrong how often.
+    /// The fault counts.
     #[must_use]
     pub fn coverage(&self) -> &Coverage {
-        self.atlas.coverage()
+        self.injector.coverage()
     }
 
-    /// The fault atlas.
+    /// The fault injector.
     #[must_use]
     pub fn atlas(&self) -> &Atlas {
-        &self.atlas
+        &self.injector
     }
 
     /// The trace.
@@ -232,25 +229,25 @@ impl World {
         &mut self.trace
     }
 
-    /// How much has happened to the machines.
+    /// The machine statistics.
     #[must_use]
     pub fn work(&self) -> WorldWork {
-        self.work
+        self.stats
     }
 
-    /// What was done, in the words of the world and of its checkers.
+    /// The named statistics of the world and its checkers.
     #[must_use]
     pub fn work_report(&self) -> Vec<(&'static str, u64)> {
         let (disk, net) = (self.disk.work(), self.net.work());
         let mut report = vec![
             ("virtual seconds", self.now.since(Time(0)).as_secs()),
-            ("turns", self.work.turns),
-            ("steps", self.work.steps),
-            ("boots", self.work.boots),
-            ("crashes", self.work.crashes),
-            ("wake-ups from a pause", self.work.wakeups),
-            ("wake-ups with queued I/O", self.work.zombies),
-            ("wake-ups late with queued I/O", self.work.late_zombies),
+            ("turns", self.stats.turns),
+            ("steps", self.stats.steps),
+            ("boots", self.stats.boots),
+            ("crashes", self.stats.crashes),
+            ("wake-ups from a pause", self.stats.wakeups),
+            ("wake-ups with queued I/O", self.stats.zombies),
+            ("wake-ups late with queued I/O", self.stats.late_zombies),
             ("wake-ups late, and it landed", disk.zombies),
             ("blocks read", disk.reads),
             ("blocks written", disk.writes),
@@ -265,12 +262,12 @@ impl World {
     /// The node of a machine, if it is up and of this type.
     #[must_use]
     pub fn guest<T: Any>(&self, host: HostId) -> Option<&T> {
-        let life = self.machines.get(usize::from(host.0))?.life.as_ref()?;
-        let any: &dyn Any = &**life.node.value();
+        let incarnation = self.machines.get(usize::from(host.0))?.incarnation.as_ref()?;
+        let any: &dyn Any = &**incarnation.node.value();
         any.downcast_ref()
     }
 
-    /// Does something to the node of a machine, if it runs and is of this type; it is stepped soon.
+    /// Calls `act` on a machine's node if it is running and of this type, and schedules a step.
     pub fn with<T: Any, R>(
         &mut self,
         host: HostId,
@@ -278,7 +275,7 @@ impl World {
     ) -> Option<R> {
         let machine = self.machines.get_mut(usize::from(host.0)).filter(|m| m.is_running())?;
         let now = machine.clock.now(self.now);
-        let any: &mut dyn Any = &mut **machine.life.as_mut()?.node.value_mut();
+        let any: &mut dyn Any = &mut **machine.incarnation.as_mut()?.node.value_mut();
         let result = act(any.downcast_mut()?, now);
         self.wake_soon(host);
         Some(result)
@@ -303,31 +300,31 @@ impl World {
         machine.map_or(Instant(0), |machine| machine.clock.now(self.now))
     }
 
-    /// Runs for a while, with faults.
+    /// Runs for `how_long`, with faults.
     ///
     /// # Errors
     ///
-    /// What a checker found.
+    /// The first violation that a checker finds.
     pub fn run(&mut self, how_long: Duration) -> Result<(), Violation> {
         self.agenda.push(self.now, Happening::FaultTick);
         self.run_until(how_long, |_| false).map(|_| ())
     }
 
-    /// Runs until this is so, or for this long. Returns whether it became so.
+    /// Runs until the predicate holds, for at most `how_long`. Returns whether it holds.
     ///
     /// # Errors
     ///
-    /// What a checker found.
+    /// The first violation that a checker finds.
     pub fn run_until(
         &mut self,
         how_long: Duration,
-        mut so: impl FnMut(&World) -> bool,
+        mut done: impl FnMut(&World) -> bool,
     ) -> Result<bool, Violation> {
         let end = self.now.plus(how_long);
-        while !so(self) {
+        while !done(self) {
             if self.next_at().is_none_or(|at| at > end) {
                 self.now = end;
-                return Ok(so(self));
+                return Ok(done(self));
             }
             self.turn();
             if let Some(violation) = &self.violation {
@@ -337,19 +334,19 @@ impl World {
         Ok(true)
     }
 
-    /// Stops all faults, gets every machine running, and waits until the checkers say that nothing
-    /// is left to be done.
+    /// Stops all faults, starts every machine, and runs until no checker reports pending work.
     ///
     /// # Errors
     ///
-    /// What a checker found, or what is left to be done after `bound`: then something hangs.
+    /// The first violation that a checker finds, or the work still pending after `bound`, which
+    /// indicates a hang.
     pub fn settle(&mut self, bound: Duration) -> Result<(), Violation> {
         self.stop_faults();
-        let turns_end = self.work.turns + self.settle_turns_max;
+        let turns_end = self.stats.turns + self.settle_turns_max;
         let settled =
-            self.run_until(bound, |world| world.is_settled() || world.work.turns > turns_end)?;
+            self.run_until(bound, |world| world.is_settled() || world.stats.turns > turns_end)?;
         if let Some((checker, what)) = self.unsettled() {
-            let how = if settled { "is stepped on and on" } else { "hangs" };
+            let how = if settled { "livelocks" } else { "hangs" };
             return Err(Violation { at: self.now, checker, what: format!("{how}: {what}") });
         }
         let mut checkers = std::mem::take(&mut self.checkers);
@@ -364,26 +361,26 @@ impl World {
     /// Crashes a machine's node. It stays down until it is [booted](Self::boot), or faults stop.
     pub fn crash(&mut self, host: HostId) {
         let machine = &mut self.machines[usize::from(host.0)];
-        if machine.life.is_none() {
+        if machine.incarnation.is_none() {
             return;
         }
         self.trace.note(self.now, Some(host), &Note::Crash);
         machine.crash();
-        self.work.crashes += 1;
+        self.stats.crashes += 1;
         let lifetime = machine.program.io_lifetime();
-        self.disk.crash(self.now, host, lifetime, &mut self.atlas, &mut self.trace);
-        self.net.host_down(self.now, host, &mut self.atlas);
+        self.disk.crash(self.now, host, lifetime, &mut self.injector, &mut self.trace);
+        self.net.host_down(self.now, host, &mut self.injector);
         self.review(host);
     }
 
     /// Boots a machine that is down.
     pub fn boot(&mut self, host: HostId) {
         let machine = &mut self.machines[usize::from(host.0)];
-        if machine.life.is_some() {
+        if machine.incarnation.is_some() {
             return;
         }
         let mut per_million = 1_000_000;
-        if self.atlas.strike(Fault::NodeClockDrift) {
+        if self.injector.strike(Fault::NodeClockDrift) {
             per_million = self.rng.within(999_000..=1_001_000);
         }
         let shown = Instant(self.rng.below(1 << 50));
@@ -391,90 +388,93 @@ impl World {
         let entropy = Rng::new(self.rng.number());
         let addr = Endpoint { addr: Net::addr(host), port: 0 };
         machine.boot(self.now, clock, addr, self.disk.blocks(), entropy);
-        self.work.boots += 1;
+        self.stats.boots += 1;
         self.trace.note(self.now, Some(host), &Note::Boot(machine.boots, shown));
         self.net.host_up(host);
         self.review(host);
         self.wake_soon(host);
     }
 
-    /// Lets a machine's node stand still for a while. Its clock may stand still as well.
+    /// Pauses a machine's node. Its clock may stop too.
     pub fn pause(&mut self, host: HostId, how_long: Duration) {
         let until = self.now.plus(how_long);
         let machine = &mut self.machines[usize::from(host.0)];
         if !machine.is_running() {
             return;
         }
-        let Some(life) = &mut machine.life else { return };
+        let Some(incarnation) = &mut machine.incarnation else { return };
         self.trace.note(self.now, Some(host), &Note::Pause(until));
-        (life.paused_until, life.paused_at) = (Some(until), self.now);
-        life.wake = None;
-        if self.atlas.strike(Fault::NodeClockFrozen) {
+        (incarnation.paused_until, incarnation.paused_at) = (Some(until), self.now);
+        incarnation.wake = None;
+        if self.injector.strike(Fault::NodeClockFrozen) {
             machine.clock.freeze(self.now, until);
         }
-        self.disk.pause(host, until, &mut self.atlas);
+        self.disk.pause(host, until, &mut self.injector);
         self.agenda.push(until, Happening::Resume { host, boots: machine.boots });
         self.review(host);
     }
 
-    /// Lets a paused machine's node go on.
+    /// Resumes a paused node.
     pub fn resume(&mut self, host: HostId) {
         let machine = &mut self.machines[usize::from(host.0)];
-        let Some(life) = machine.life.as_mut().filter(|life| life.paused_until.is_some()) else {
+        let Some(incarnation) =
+            machine.incarnation.as_mut().filter(|incarnation| incarnation.paused_until.is_some())
+        else {
             return;
         };
         self.trace.note(self.now, Some(host), &Note::Resume);
-        life.paused_until = None;
-        let queued = life.held.as_ref().is_some_and(|held| is_write(held.value()))
+        incarnation.paused_until = None;
+        let queued = incarnation.held.as_ref().is_some_and(|held| is_write(held.value()))
             || self.disk.is_writing(host);
-        let late = self.now.since(life.paused_at) > machine.program.lease();
-        self.work.wakeups += 1;
-        self.work.zombies += u64::from(queued);
+        let late = self.now.since(incarnation.paused_at) > machine.program.lease();
+        self.stats.wakeups += 1;
+        self.stats.zombies += u64::from(queued);
         if queued && late {
-            self.work.late_zombies += 1;
-            life.is_zombie = true;
-            self.disk.watch(host, self.work.late_zombies);
+            self.stats.late_zombies += 1;
+            incarnation.is_zombie = true;
+            self.disk.watch(host, self.stats.late_zombies);
         }
         machine.clock.thaw(self.now);
         self.review(host);
         self.wake_soon(host);
     }
 
-    /// Lets nothing through from one machine to another for a while.
+    /// Blocks traffic from one machine to another for `how_long`.
     pub fn block(&mut self, from: HostId, to: HostId, how_long: Duration) {
         self.net.block(self.now, from, to, self.now.plus(how_long), &mut self.trace);
     }
 
-    /// Lets every request of a machine fail until it is booted anew.
+    /// Makes every disk request of a machine fail until it reboots.
     pub fn cut_disk(&mut self, host: HostId) {
         self.disk.kill_path(self.now, host, &mut self.trace);
     }
 
-    /// Lets this befall a machine's node when a write of it is under way next, instead of what was
-    /// to befall it before.
-    pub fn strike_at_write(&mut self, host: HostId, blow: Blow) {
-        let life = self.machines.get_mut(usize::from(host.0)).and_then(|m| m.life.as_mut());
-        if let Some(life) = life {
-            life.at_write = Some(blow);
+    /// Schedules a fault for the next time the node has a write in flight. Replaces any fault
+    /// scheduled earlier.
+    pub fn strike_at_write(&mut self, host: HostId, fault: Blow) {
+        let incarnation =
+            self.machines.get_mut(usize::from(host.0)).and_then(|m| m.incarnation.as_mut());
+        if let Some(incarnation) = incarnation {
+            incarnation.at_write = Some(fault);
         }
     }
 
-    /// Crashes a machine's node, and boots it after so long.
+    /// Crashes a machine's node, and reboots it after `how_long`.
     pub fn restart_after(&mut self, host: HostId, how_long: Duration) {
         self.crash(host);
         let boots = self.boots(host);
         self.agenda.push(self.now.plus(how_long), Happening::Boot { host, boots });
     }
 
-    /// Makes a copy of the first blocks of the device, which is made anew now and then; says where
-    /// it begins.
+    /// Copies the first `blocks` blocks of the device and returns the copy's first block.
+    /// [`Fault::DiskCopied`] refreshes the copy.
     pub fn copy_device(&mut self, blocks: u64) -> BlockNo {
         let start = self.disk.copy(blocks);
         self.copy = Some((start, blocks));
         start
     }
 
-    /// The copy is as the device is now, and whoever has it starts anew.
+    /// Refreshes the copy and restarts the machines attached to it.
     fn copy_again(&mut self, start: BlockNo, blocks: u64) {
         let has_it = |host: &HostId| self.machines[usize::from(host.0)].device == start;
         let hosts: Vec<HostId> = self.hosts().filter(has_it).collect();
@@ -483,37 +483,36 @@ impl World {
         hosts.iter().for_each(|host| self.boot(*host));
     }
 
-    /// A machine has the device that begins here from now on, of those that
-    /// [`Disk::copy`] has made.
+    /// Attaches a machine to the device that begins at block `device`; see [`Disk::copy`].
     pub fn attach(&mut self, host: HostId, device: BlockNo) {
         self.trace.note(self.now, Some(host), &Note::Attach(device.0));
         self.machines[usize::from(host.0)].device = device;
     }
 
-    /// Cuts a machine off from the device: nothing that it has submitted, in this life or one
-    /// before, gets there any more, nor anything else until it is booted anew.
+    /// Fences a machine from the device. Its submitted requests, from any incarnation, never land,
+    /// and new requests fail until it reboots.
     pub fn fence(&mut self, host: HostId) {
-        let former = self.machines[usize::from(host.0)].life.is_none();
+        let former = self.machines[usize::from(host.0)].incarnation.is_none();
         self.disk.fence(self.now, host, former, &mut self.trace);
         self.review(host);
     }
 
-    /// Nothing that a machine has submitted in earlier lives gets to the device any more.
+    /// Fences only the requests of a machine's earlier incarnations.
     pub fn fence_former(&mut self, host: HostId) {
         self.disk.fence(self.now, host, true, &mut self.trace);
     }
 
-    /// For how long a machine's node has stood still, or `None` if it runs, or is down.
+    /// How long a machine's node has been paused, or `None` if it is running or down.
     #[must_use]
     pub fn paused_for(&self, host: HostId) -> Option<Duration> {
-        let life = self.machines.get(usize::from(host.0))?.life.as_ref()?;
-        life.paused_until.map(|_| self.now.since(life.paused_at))
+        let incarnation = self.machines.get(usize::from(host.0))?.incarnation.as_ref()?;
+        incarnation.paused_until.map(|_| self.now.since(incarnation.paused_at))
     }
 
-    /// All power is lost: every node crashes, and of what no flush covered only some survives. The
-    /// machines stay down until they are booted, or faults stop.
+    /// Cuts all power: every node crashes, and only some unflushed writes survive. The machines
+    /// stay down until they are booted or faults stop.
     pub fn lose_power(&mut self) {
-        self.disk.lose_power(self.now, &[], &mut self.atlas, &mut self.trace);
+        self.disk.lose_power(self.now, &[], &mut self.injector, &mut self.trace);
         for host in self.hosts() {
             self.crash(host);
         }
@@ -524,30 +523,33 @@ impl World {
         sources.into_iter().flatten().min()
     }
 
-    /// Lets the next thing happen.
+    /// Processes the next event.
     fn turn(&mut self) {
         let Some(at) = self.next_at() else { return };
         self.now = at.max(self.now);
-        self.work.turns += 1;
+        self.stats.turns += 1;
         if self.disk.poll_timeout().is_some_and(|at| at <= self.now) {
-            let done = self.disk.step(self.now, &mut self.atlas, &mut self.trace);
+            let done = self.disk.step(self.now, &mut self.injector, &mut self.trace);
             if let Some(done) = done {
                 self.on_done(&done);
             }
         } else if self.net.poll_timeout().is_some_and(|at| at <= self.now) {
-            self.net.step(self.now, &mut self.atlas);
+            self.net.step(self.now, &mut self.injector);
             self.pass_on_notices();
-        } else if let Some(happening) = self.agenda.pop_due(self.now) {
-            self.on_happening(happening);
+        } else if let Some(event) = self.agenda.pop_due(self.now) {
+            self.on_happening(event);
         }
     }
 
-    fn on_happening(&mut self, happening: Happening) {
-        match happening {
+    fn on_happening(&mut self, event: Happening) {
+        match event {
             Happening::Boot { host, boots } if self.boots(host) == boots => self.boot(host),
             Happening::Resume { host, boots } if self.boots(host) == boots => {
-                let life = self.machines[usize::from(host.0)].life.as_ref();
-                if life.and_then(|life| life.paused_until).is_some_and(|until| until <= self.now) {
+                let incarnation = self.machines[usize::from(host.0)].incarnation.as_ref();
+                if incarnation
+                    .and_then(|incarnation| incarnation.paused_until)
+                    .is_some_and(|until| until <= self.now)
+                {
                     self.resume(host);
                 }
             }
@@ -557,10 +559,11 @@ impl World {
             }
             Happening::Boot { .. } | Happening::Resume { .. } | Happening::Repair { .. } => {}
             Happening::Wake { host, plan } => {
-                let life = self.machines[usize::from(host.0)].life.as_mut();
-                let planned = life.filter(|l| l.wake.is_some_and(|(_, number)| number == plan));
-                if let Some(life) = planned {
-                    life.wake = None;
+                let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
+                let planned =
+                    incarnation.filter(|l| l.wake.is_some_and(|(_, number)| number == plan));
+                if let Some(incarnation) = planned {
+                    incarnation.wake = None;
                     self.wake(host);
                 }
             }
@@ -578,17 +581,19 @@ impl World {
         }
     }
 
-    /// A request finished: its buffer goes back to the node.
+    /// Returns a completed request's buffer to its node.
     fn on_done(&mut self, done: &Done) {
-        let Some(life) = &mut self.machines[usize::from(done.host.0)].life else { return };
-        let Some(request) = life.flying.remove(&done.id) else { return };
+        let Some(incarnation) = &mut self.machines[usize::from(done.host.0)].incarnation else {
+            return;
+        };
+        let Some(request) = incarnation.flying.remove(&done.id) else { return };
         let event = request.hand_over(|BlockRequest { tag, mut op }, lease| {
             if let (BlockOp::Read(_, to), Some(data)) = (&mut op, &done.data) {
                 to.0 = data.0;
             }
             Lent::new(Event::Completed(Completion { tag, op, result: done.result }), lease)
         });
-        life.inbox.push_back(event);
+        incarnation.inbox.push_back(event);
         self.wake_soon(done.host);
     }
 
@@ -599,7 +604,7 @@ impl World {
     }
 
     fn on_notice(&mut self, host: HostId, notice: Notice) {
-        let Some(life) = &mut self.machines[usize::from(host.0)].life else { return };
+        let Some(incarnation) = &mut self.machines[usize::from(host.0)].incarnation else { return };
         let event = match notice {
             Notice::Accepted(stream) => Some(Event::Accepted(stream)),
             Notice::Connected { attempt, stream } => Some(Event::Connected { attempt, stream }),
@@ -607,11 +612,11 @@ impl World {
             Notice::Closed(stream) => Some(Event::Closed(stream)),
             Notice::Ready(_) => None,
         };
-        life.inbox.extend(event.map(|event| Lent::new(event, &life.lease)));
+        incarnation.inbox.extend(event.map(|event| Lent::new(event, &incarnation.lease)));
         self.wake_soon(host);
     }
 
-    /// Has the machine's node stepped after the little while that a driver takes.
+    /// Schedules a step of the node after a short driver latency.
     fn wake_soon(&mut self, host: HostId) {
         let at = self.now.plus(self.rng.span(MICRO, 50 * MICRO));
         self.plan_wake(host, at);
@@ -619,12 +624,14 @@ impl World {
 
     fn plan_wake(&mut self, host: HostId, at: Time) {
         let machine = &mut self.machines[usize::from(host.0)];
-        let Some(life) = machine.life.as_mut().filter(|life| life.paused_until.is_none()) else {
+        let Some(incarnation) =
+            machine.incarnation.as_mut().filter(|incarnation| incarnation.paused_until.is_none())
+        else {
             return;
         };
-        if life.wake.is_none_or(|(planned, _)| at < planned) {
+        if incarnation.wake.is_none_or(|(planned, _)| at < planned) {
             self.plans_ever += 1;
-            life.wake = Some((at, self.plans_ever));
+            incarnation.wake = Some((at, self.plans_ever));
             self.agenda.push(at, Happening::Wake { host, plan: self.plans_ever });
         }
     }
@@ -632,25 +639,25 @@ impl World {
     /// One round of a node's driver.
     fn wake(&mut self, host: HostId) {
         let outcome = self.drive(host);
-        self.work.steps += 1;
+        self.stats.steps += 1;
         match outcome {
             Ok(()) => {}
             Err(Interruption::Crash(fault)) => {
-                self.atlas.happened(fault);
+                self.injector.happened(fault);
                 self.crash(host);
                 self.boot_later(host);
             }
             Err(Interruption::Pause(fault)) => {
-                self.atlas.happened(fault);
+                self.injector.happened(fault);
                 let how_long = self.rng.span(MILLI, 10 * MINUTE);
                 self.pause(host, how_long);
             }
             Err(Interruption::Blow(Blow::Pause(how_long))) => {
-                self.atlas.happened(Fault::NodePauseAtWrite);
+                self.injector.happened(Fault::NodePauseAtWrite);
                 self.pause(host, how_long);
             }
             Err(Interruption::Blow(Blow::Crash(how_long))) => {
-                self.atlas.happened(Fault::NodeCrashAtWrite);
+                self.injector.happened(Fault::NodeCrashAtWrite);
                 self.restart_after(host, how_long);
             }
         }
@@ -665,83 +672,85 @@ impl World {
     }
 
     fn drive(&mut self, host: HostId) -> Result<(), Interruption> {
-        // Decided before the last pause, or handed back by a full queue: done before the node can
-        // think again.
+        // An action left over from before a pause, or rejected by a full queue, is executed before
+        // the node is stepped again.
         self.carry_out_actions(host, true)?;
         self.watch_zombie(host);
         let machine = &mut self.machines[usize::from(host.0)];
-        let Some(life) = &mut machine.life else { return Ok(()) };
+        let Some(incarnation) = &mut machine.incarnation else { return Ok(()) };
         let now = machine.clock.now(self.now);
-        while let Some(event) = life.inbox.pop_front() {
-            if stream_event_is_due(&mut life.streams, event.value()) {
-                event.hand_over(|event, _| life.node.value_mut().handle(now, event));
+        while let Some(event) = incarnation.inbox.pop_front() {
+            if stream_event_is_due(&mut incarnation.streams, event.value()) {
+                event.hand_over(|event, _| incarnation.node.value_mut().handle(now, event));
             }
         }
-        let more = life.node.value_mut().step(now);
+        let more = incarnation.node.value_mut().step(now);
         self.carry_out_actions(host, false)?;
         let moved = self.move_bytes(host)?;
         self.plan_next(host, moved || more == More::Yes);
-        if self.disk.is_writing(host) && self.atlas.may_impair(host) {
-            if self.atlas.draw(Fault::NodeCrashAtWrite) {
+        if self.disk.is_writing(host) && self.injector.may_impair(host) {
+            if self.injector.draw(Fault::NodeCrashAtWrite) {
                 return Err(Interruption::Crash(Fault::NodeCrashAtWrite));
             }
-            if self.atlas.draw(Fault::NodePauseAtWrite) {
+            if self.injector.draw(Fault::NodePauseAtWrite) {
                 return Err(Interruption::Pause(Fault::NodePauseAtWrite));
             }
-            let life = self.machines[usize::from(host.0)].life.as_mut();
-            if let Some(blow) = life.and_then(|life| life.at_write.take()) {
-                return Err(Interruption::Blow(blow));
+            let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
+            if let Some(fault) = incarnation.and_then(|incarnation| incarnation.at_write.take()) {
+                return Err(Interruption::Blow(fault));
             }
         }
         Ok(())
     }
 
-    /// A node that was woken past its lease has done what it had decided on before.
+    /// Tracks the writes that a node has just submitted after resuming with an expired lease.
     fn watch_zombie(&mut self, host: HostId) {
-        let life = self.machines[usize::from(host.0)].life.as_mut();
-        if life.is_some_and(|life| std::mem::take(&mut life.is_zombie)) {
-            self.disk.watch(host, self.work.late_zombies);
+        let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
+        if incarnation.is_some_and(|incarnation| std::mem::take(&mut incarnation.is_zombie)) {
+            self.disk.watch(host, self.stats.late_zombies);
         }
     }
 
-    /// Carries out what the node has decided on; only what it had held back, if `held_only`.
+    /// Executes the node's actions, or only the held one if `held_only`.
     fn carry_out_actions(&mut self, host: HostId, held_only: bool) -> Result<(), Interruption> {
         loop {
-            let Some(life) = &mut self.machines[usize::from(host.0)].life else { return Ok(()) };
-            let action = match life.held.take() {
+            let Some(incarnation) = &mut self.machines[usize::from(host.0)].incarnation else {
+                return Ok(());
+            };
+            let action = match incarnation.held.take() {
                 Some(held) => held,
                 None if held_only => return Ok(()),
-                None => match life.node.value_mut().poll_action() {
-                    Some(action) => Lent::new(action, &life.lease),
+                None => match incarnation.node.value_mut().poll_action() {
+                    Some(action) => Lent::new(action, &incarnation.lease),
                     None => return Ok(()),
                 },
             };
-            if let Some(interruption) = interruption(&mut self.atlas, host) {
-                life.held = Some(action);
+            if let Some(interruption) = interruption(&mut self.injector, host) {
+                incarnation.held = Some(action);
                 return Err(interruption);
             }
             if let Some(refused) = self.carry_out(host, action) {
-                let life = self.machines[usize::from(host.0)].life.as_mut();
-                if let Some(life) = life {
-                    life.held = Some(refused);
+                let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
+                if let Some(incarnation) = incarnation {
+                    incarnation.held = Some(refused);
                 }
-                // The queue takes it when something has completed; if it is full for no reason,
-                // it is tried again all the same.
+                // Normally a completion wakes the node. Retry on a timer too, because the queue may
+                // have rejected the request spuriously.
                 self.plan_wake(host, self.now.plus(MILLI));
                 return Ok(());
             }
         }
     }
 
-    /// Carries out one action, or hands it back.
+    /// Executes one action. Returns it if the disk queue is full.
     fn carry_out(
         &mut self,
         host: HostId,
         action: Lent<Action<'static>>,
     ) -> Option<Lent<Action<'static>>> {
-        let World { now, disk, net, atlas, trace, machines, .. } = self;
+        let World { now, disk, net, injector, trace, machines, .. } = self;
         let machine = &mut machines[usize::from(host.0)];
-        let (life, device) = (machine.life.as_mut()?, machine.device);
+        let (incarnation, device) = (machine.incarnation.as_mut()?, machine.device);
         match action.value() {
             Action::Block(request) => {
                 let command = match &request.op {
@@ -751,18 +760,18 @@ impl World {
                     }
                     BlockOp::Flush => Command::Flush,
                 };
-                match disk.submit(*now, host, command, atlas, trace) {
+                match disk.submit(*now, host, command, injector, trace) {
                     Err(_) => return Some(action),
                     Ok(id) => action.hand_over(|action, lease| {
                         if let Action::Block(request) = action {
-                            life.flying.insert(id, Lent::new(request, lease));
+                            incarnation.flying.insert(id, Lent::new(request, lease));
                         }
                     }),
                 }
             }
             Action::Listen(at) => {
-                if !net.listen(*now, host, *at, atlas, trace) {
-                    life.inbox.push_back(Lent::new(Event::ListenFailed, &life.lease));
+                if !net.listen(*now, host, *at, injector, trace) {
+                    incarnation.inbox.push_back(Lent::new(Event::ListenFailed, &incarnation.lease));
                     self.wake_soon(host);
                 }
             }
@@ -772,8 +781,8 @@ impl World {
             }
             Action::Connect { attempt, to } => net.dial(*now, host, *attempt, *to, trace),
             Action::Close(stream) => {
-                life.streams.remove(stream);
-                net.close(*now, *stream, atlas, trace);
+                incarnation.streams.remove(stream);
+                net.close(*now, *stream, injector, trace);
             }
         }
         None
@@ -781,31 +790,31 @@ impl World {
 
     /// Sends and receives once on each stream. Returns whether any byte moved.
     fn move_bytes(&mut self, host: HostId) -> Result<bool, Interruption> {
-        let World { now, net, atlas, trace, machines, .. } = self;
+        let World { now, net, injector, trace, machines, .. } = self;
         let machine = &mut machines[usize::from(host.0)];
-        let Some(life) = &mut machine.life else { return Ok(false) };
-        // With an action held back, the driver is stuck before the bytes.
-        if life.held.is_some() {
+        let Some(incarnation) = &mut machine.incarnation else { return Ok(false) };
+        // A held action blocks the driver before it reaches the streams.
+        if incarnation.held.is_some() {
             return Ok(false);
         }
         let local = machine.clock.now(*now);
-        let streams: Vec<StreamId> = life.streams.iter().copied().collect();
+        let streams: Vec<StreamId> = incarnation.streams.iter().copied().collect();
         let mut moved = false;
         for stream in streams {
-            let node = life.node.value_mut();
+            let node = incarnation.node.value_mut();
             let bytes = node.send_bytes(stream);
             if !bytes.is_empty() {
-                if let Some(interruption) = interruption(atlas, host) {
+                if let Some(interruption) = interruption(injector, host) {
                     return Err(interruption);
                 }
-                let len = net.send(*now, stream, bytes, atlas, trace);
+                let len = net.send(*now, stream, bytes, injector, trace);
                 if len > 0 {
                     moved = true;
                     node.handle(local, Event::Sent { stream, len });
                 }
             }
             if net.is_readable(stream) {
-                let len = net.recv(*now, stream, node.recv_space(stream), atlas, trace);
+                let len = net.recv(*now, stream, node.recv_space(stream), injector, trace);
                 if len > 0 {
                     moved = true;
                     node.handle(local, Event::Received { stream, len });
@@ -818,13 +827,13 @@ impl World {
 
     fn plan_next(&mut self, host: HostId, busy: bool) {
         let machine = &mut self.machines[usize::from(host.0)];
-        let Some(life) = &mut machine.life else { return };
-        let timeout = life.node.value().poll_timeout();
+        let Some(incarnation) = &mut machine.incarnation else { return };
+        let timeout = incarnation.node.value().poll_timeout();
         let note = Note::Step(machine.clock.now(self.now), busy, timeout);
         self.trace.note(self.now, Some(host), &note);
         if let Some(deadline) = timeout {
             let mut at = machine.clock.when(deadline).max(self.now.plus(MICRO));
-            if self.atlas.strike(Fault::NodeLateTimer) {
+            if self.injector.strike(Fault::NodeLateTimer) {
                 at = at.plus(self.rng.span(MILLI, 2 * SECOND));
             }
             self.plan_wake(host, at);
@@ -832,7 +841,7 @@ impl World {
         if busy {
             self.wake_soon(host);
         }
-        if self.atlas.strike(Fault::NodeSpuriousStep) {
+        if self.injector.strike(Fault::NodeSpuriousStep) {
             let at = self.now.plus(self.rng.span(MICRO, SECOND));
             self.plan_wake(host, at);
         }
@@ -844,13 +853,13 @@ impl World {
         self.agenda.push(at, Happening::Boot { host, boots });
     }
 
-    /// Keeps the atlas's books about whether something is wrong with the host.
+    /// Updates the fault injector's record of whether the host is impaired.
     fn review(&mut self, host: HostId) {
         let isolated = self.isolated_until.get(&host).is_some_and(|until| *until > self.now);
         if self.is_running(host) && !isolated && !self.disk.is_path_dead(host) {
-            self.atlas.restore(host);
+            self.injector.restore(host);
         } else {
-            self.atlas.impair(host);
+            self.injector.impair(host);
         }
     }
 
@@ -867,7 +876,7 @@ impl World {
 
     fn stop_faults(&mut self) {
         self.trace.note(self.now, None, &Note::Calm);
-        self.atlas.calm();
+        self.injector.calm();
         self.disk.calm(self.now);
         self.net.calm(self.now);
         self.isolated_until.clear();
@@ -881,9 +890,9 @@ impl World {
         }
     }
 
-    /// What befalls whole machines, or the whole world.
+    /// Injects the faults of whole machines and of the whole world.
     fn on_fault_tick(&mut self) {
-        if self.atlas.has_stopped() {
+        if self.injector.has_stopped() {
             return;
         }
         let next = self.now.plus(self.rng.span(10 * MILLI, 2 * SECOND));
@@ -893,33 +902,33 @@ impl World {
         self.befall_disk();
     }
 
-    /// A machine that may be impaired, or is.
+    /// Picks a machine that is up and may be impaired.
     fn victim(&mut self) -> Option<HostId> {
-        let up = |host: &HostId| self.machines[usize::from(host.0)].life.is_some();
+        let up = |host: &HostId| self.machines[usize::from(host.0)].incarnation.is_some();
         let hosts: Vec<HostId> =
-            self.hosts().filter(up).filter(|host| self.atlas.may_impair(*host)).collect();
+            self.hosts().filter(up).filter(|host| self.injector.may_impair(*host)).collect();
         self.rng.pick(&hosts).copied()
     }
 
     fn befall_nodes(&mut self) {
-        if self.atlas.draw(Fault::NodeCrash)
+        if self.injector.draw(Fault::NodeCrash)
             && let Some(host) = self.victim()
         {
-            self.atlas.happened(Fault::NodeCrash);
+            self.injector.happened(Fault::NodeCrash);
             self.crash(host);
             self.boot_later(host);
         }
-        if self.atlas.draw(Fault::NodePause)
+        if self.injector.draw(Fault::NodePause)
             && let Some(host) = self.victim().filter(|host| self.is_running(*host))
         {
-            self.atlas.happened(Fault::NodePause);
+            self.injector.happened(Fault::NodePause);
             let how_long = self.rng.span(MILLI, 10 * MINUTE);
             self.pause(host, how_long);
         }
-        if self.atlas.draw(Fault::NodeClockJump)
+        if self.injector.draw(Fault::NodeClockJump)
             && let Some(host) = self.victim().filter(|host| self.is_running(*host))
         {
-            self.atlas.happened(Fault::NodeClockJump);
+            self.injector.happened(Fault::NodeClockJump);
             let ahead = self.rng.span(MILLI, 60 * MINUTE);
             self.trace.note(self.now, Some(host), &Note::ClockJump(ahead));
             self.machines[usize::from(host.0)].clock.jump(self.now, ahead);
@@ -928,11 +937,11 @@ impl World {
     }
 
     fn befall_links(&mut self) {
-        if self.atlas.draw(Fault::NetReset) && self.net.reset_one(self.now) {
-            self.atlas.happened(Fault::NetReset);
+        if self.injector.draw(Fault::NetReset) && self.net.reset_one(self.now) {
+            self.injector.happened(Fault::NetReset);
         }
-        let one_way = self.atlas.draw(Fault::NetOneWay);
-        let partition = self.atlas.draw(Fault::NetPartition);
+        let one_way = self.injector.draw(Fault::NetOneWay);
+        let partition = self.injector.draw(Fault::NetPartition);
         if (one_way || partition)
             && self.machines.len() > 1
             && let Some(victim) = self.victim()
@@ -942,23 +951,23 @@ impl World {
         }
     }
 
-    /// Cuts a machine, or as many as may be impaired, off from the others.
+    /// Partitions `victim`, and possibly other machines that may be impaired, from the rest.
     fn isolate(&mut self, victim: HostId, how_long: Duration, one_way: bool) {
         let until = self.now.plus(how_long);
-        let mut cut_off = vec![victim];
-        self.atlas.impair(victim);
+        let mut isolated = vec![victim];
+        self.injector.impair(victim);
         for host in self.hosts() {
             let joins = !one_way && self.rng.chance(Chance::EVEN) && host != victim;
-            if joins && cut_off.len() + 1 < self.machines.len() && self.atlas.may_impair(host) {
-                self.atlas.impair(host);
-                cut_off.push(host);
+            if joins && isolated.len() + 1 < self.machines.len() && self.injector.may_impair(host) {
+                self.injector.impair(host);
+                isolated.push(host);
             }
         }
         let outbound = self.rng.chance(Chance::EVEN);
-        for host in &cut_off {
+        for host in &isolated {
             self.isolated_until.insert(*host, until);
             self.agenda.push(until, Happening::Reconnect { host: *host });
-            for other in self.hosts().filter(|other| !cut_off.contains(other)) {
+            for other in self.hosts().filter(|other| !isolated.contains(other)) {
                 if !one_way || outbound {
                     self.block(*host, other, how_long);
                 }
@@ -967,35 +976,35 @@ impl World {
                 }
             }
         }
-        self.atlas.happened(if one_way { Fault::NetOneWay } else { Fault::NetPartition });
+        self.injector.happened(if one_way { Fault::NetOneWay } else { Fault::NetPartition });
     }
 
     fn befall_disk(&mut self) {
-        if self.atlas.draw(Fault::DiskPathDead)
+        if self.injector.draw(Fault::DiskPathDead)
             && let Some(host) = self.victim()
         {
-            self.atlas.happened(Fault::DiskPathDead);
+            self.injector.happened(Fault::DiskPathDead);
             self.disk.kill_path(self.now, host, &mut self.trace);
             self.repair_later(host);
         }
         if let Some((start, blocks)) = self.copy
-            && self.atlas.strike(Fault::DiskCopied)
+            && self.injector.strike(Fault::DiskCopied)
         {
             self.copy_again(start, blocks);
         }
-        if self.atlas.strike(Fault::DiskFull) {
+        if self.injector.strike(Fault::DiskFull) {
             let until = self.now.plus(self.rng.span(10 * MILLI, 10 * SECOND));
             self.disk.fill_up(self.now, until, &mut self.trace);
         }
-        if self.atlas.strike(Fault::DiskReset) {
-            let up = |host: &HostId| self.machines[usize::from(host.0)].life.is_some();
+        if self.injector.strike(Fault::DiskReset) {
+            let up = |host: &HostId| self.machines[usize::from(host.0)].incarnation.is_some();
             let hosts: Vec<HostId> = self.hosts().filter(up).collect();
-            self.disk.lose_power(self.now, &hosts, &mut self.atlas, &mut self.trace);
+            self.disk.lose_power(self.now, &hosts, &mut self.injector, &mut self.trace);
             for host in hosts {
                 self.repair_later(host);
             }
         }
-        if self.atlas.strike(Fault::PowerLoss) {
+        if self.injector.strike(Fault::PowerLoss) {
             self.lose_power();
             for host in self.hosts() {
                 self.boot_later(host);
@@ -1003,7 +1012,7 @@ impl World {
         }
     }
 
-    /// A machine without a working path to its disk is restarted by its operator.
+    /// Schedules the operator's restart of a machine whose disk path has failed.
     fn repair_later(&mut self, host: HostId) {
         self.review(host);
         let at = self.now.plus(self.rng.span(SECOND, MINUTE));
@@ -1012,7 +1021,7 @@ impl World {
     }
 }
 
-/// Whether the node is to hear of this event now, going by the streams it has; keeps them.
+/// Updates the node's set of `streams`, and returns whether the event should be delivered.
 fn stream_event_is_due(
     streams: &mut std::collections::BTreeSet<StreamId>,
     event: &Event<'static>,
@@ -1029,13 +1038,13 @@ fn is_write(action: &Action<'_>) -> bool {
     matches!(action, Action::Block(BlockRequest { op: BlockOp::Write(..), .. }))
 }
 
-/// Whether something comes between a node's decision and its effect.
-fn interruption(atlas: &mut Atlas, host: HostId) -> Option<Interruption> {
-    if atlas.may_impair(host) {
-        if atlas.draw(Fault::NodeCrashAtEffect) {
+/// Draws a fault between a node's emitting an action and its execution.
+fn interruption(injector: &mut Atlas, host: HostId) -> Option<Interruption> {
+    if injector.may_impair(host) {
+        if injector.draw(Fault::NodeCrashAtEffect) {
             return Some(Interruption::Crash(Fault::NodeCrashAtEffect));
         }
-        if atlas.draw(Fault::NodePauseAtEffect) {
+        if injector.draw(Fault::NodePauseAtEffect) {
             return Some(Interruption::Pause(Fault::NodePauseAtEffect));
         }
     }

@@ -1,12 +1,10 @@
-//! What the transactions that have happened come to: who uses which block, which runs were
-//! recorded, and which version of each item is the newest.
+//! The expected effect of all applied transactions: block usage, recorded runs, and the newest
+//! version of each item.
 //!
 //! # Invariants
 //!
-//! * A transaction is added once, when a confirmed root says first that it happened. It stays so in
-//!   every later root, so nothing is ever taken out.
-//!
-//! What this module deliberately doesn't know: what stands on the device.
+//! * A transaction is added once, when a confirmed root first shows it as applied. It stays applied
+//!   in every later root, so nothing is ever removed.
 
 use super::Planned;
 use crate::scenario::server::BLOCKS;
@@ -19,18 +17,19 @@ use outrider_hal::Block;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// What gives versions their order: what a transaction's end opened, and which of its runs it was.
+/// The order of versions: the sequence number that a transaction opened, then the run's index in
+/// it.
 type Order = (Seq, usize);
 
-/// All that has happened.
+/// The accumulated effect of the applied transactions.
 #[derive(Debug)]
 pub(super) struct Happened {
     /// Each client's last transaction.
     last: BTreeMap<ClientId, u64>,
-    /// How often each block was used, and not freed.
+    /// Allocations minus frees, for each block.
     files: Vec<i32>,
     runs: BTreeMap<u64, Recorded>,
-    /// The newest version of each key, and what gave it its place.
+    /// The newest version of each key, with its order.
     newest: BTreeMap<KeyBytes, (Order, Option<Vec<u8>>)>,
 }
 
@@ -38,7 +37,7 @@ pub(super) struct Happened {
 #[derive(Debug)]
 struct Recorded {
     made: Made,
-    /// Its blocks on the device, as they were found right.
+    /// Its blocks on the device when they were last verified.
     found: Vec<Rc<Block>>,
 }
 
@@ -48,12 +47,12 @@ impl Happened {
         Happened { last: BTreeMap::new(), files, runs: BTreeMap::new(), newest: BTreeMap::new() }
     }
 
-    /// The last transaction of a client that is known to have happened.
+    /// The number of the client's last applied transaction.
     pub(super) fn last(&self, client: ClientId) -> u64 {
         self.last.get(&client).copied().unwrap_or_default()
     }
 
-    /// Adds a transaction, which opened this one.
+    /// Adds a transaction, which opened sequence number `opened`.
     pub(super) fn add(&mut self, client: ClientId, number: u64, opened: Seq, planned: &Planned) {
         self.last.insert(client, number);
         for (extents, change) in [(&planned.used, 1), (&planned.freed, -1)] {
@@ -80,7 +79,7 @@ impl Happened {
         self.runs.contains_key(&run)
     }
 
-    /// What files have, by block.
+    /// The number of files that use each block.
     pub(super) fn files(&self) -> &[i32] {
         &self.files
     }
@@ -92,14 +91,15 @@ impl Happened {
         stored.collect()
     }
 
-    /// Checks that the runs that are there hold what their mounts gave them: it was written and
-    /// flushed before the transaction was sent, and never again until the run is merged away.
+    /// Checks that the live runs hold the blocks that their mounts wrote. A run is written and
+    /// flushed before its transaction is sent, and is not overwritten until it has been compacted
+    /// away.
     pub(super) fn check_blocks(
         &mut self,
         world: &World,
-        there: &BTreeMap<u64, Extent>,
+        live: &BTreeMap<u64, Extent>,
     ) -> Result<(), String> {
-        for run in there.keys() {
+        for run in live.keys() {
             let Some(Recorded { made, found }) = self.runs.get_mut(run) else { continue };
             let now = || made.blocks.keys().map(|at| world.disk().content(BlockNo(*at)));
             let same = |(one, other): (&Rc<Block>, &Rc<Block>)| Rc::ptr_eq(one, other);
@@ -107,7 +107,7 @@ impl Happened {
                 continue;
             }
             if !made.blocks.values().zip(now()).all(|(block, now)| block.0 == now.0) {
-                return Err(format!("run {run} holds something else"));
+                return Err(format!("run {run} differs from what its mount wrote"));
             }
             *found = now().cloned().collect();
         }

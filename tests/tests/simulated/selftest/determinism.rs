@@ -246,7 +246,7 @@ fn a_node_that_is_busy_with_nothing_is_found() {
     world.add_checker(Waiting);
     world.limit_turns(100_000);
     let violation = world.settle(10_000 * SECOND).unwrap_err();
-    assert_eq!(violation.what, "is stepped on and on: waits");
+    assert_eq!(violation.what, "livelocks: waits");
 }
 
 /// Never satisfied.
