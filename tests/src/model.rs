@@ -1,17 +1,15 @@
-//! A file system in memory, as plain as can be: the oracle that mounts are compared with.
+//! A simple in-memory file system: the oracle that mounts are compared with.
 //!
-//! It executes the same [`Op`]s as a mount's core, at once and with the caller's groups known, and
-//! answers reads with bytes instead of places. Its semantics are Linux's, which a test proves
-//! against a real file system: [`script`] makes random sequences of system calls, [`host`] runs
-//! them under a directory, and [`walk`] on a model.
+//! It executes the same [`Op`]s as a mount's core, but synchronously and with the caller's groups
+//! known. Reads return bytes instead of block mappings. It has Linux's semantics, which a test
+//! verifies against a real file system: [`script`] generates random sequences of system calls,
+//! [`host`] runs them in a real directory, and [`walk`] runs them on a model.
 //!
 //! # Invariants
 //!
-//! * The same calls give the same answers: there is no clock, no randomness, no order by address.
-//! * An operation that fails has changed nothing.
-//! * An inode lives as long as it has a name, a lookup that was not given back, or an open handle.
-//!
-//! What this module deliberately doesn't know: blocks of devices, other mounts, limits of memory.
+//! * The same calls give the same results: nothing depends on a clock, randomness or addresses.
+//! * A failed operation changes nothing.
+//! * An inode exists as long as one of `nlink`, `lookups` and `opens` is nonzero.
 
 use outrider_core::client::op::{
     Attr, EntryWriter, FallocateMode, Handle, ListEntry, NameBuf, NewMode, NewNode, Op, OpError,
@@ -43,7 +41,7 @@ const WRITE: u8 = 2;
 const SEARCH: u8 = 1;
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// Who asks, with all groups.
+/// A caller's credentials, including all groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     /// User.
@@ -55,7 +53,7 @@ pub struct User {
 }
 
 impl User {
-    /// User 0, who may do everything.
+    /// The superuser.
     pub const ROOT: User = User { uid: 0, gid: 0, groups: Vec::new() };
 
     fn is_root(&self) -> bool {
@@ -70,24 +68,24 @@ impl User {
 /// A request to a model.
 #[derive(Debug, Clone, Copy)]
 pub struct Asked<'a> {
-    /// Who asks.
+    /// The caller.
     pub user: &'a User,
-    /// What times become.
+    /// The time for timestamps.
     pub now: Time,
-    /// What is asked.
+    /// The operation.
     pub op: &'a Op,
-    /// What comes with it: a symlink's target, an attribute's value, the bytes of a write.
+    /// The payload: a symlink target, an xattr value or the data of a write.
     pub data: &'a [u8],
-    /// Room for the answer, if there is any.
+    /// Size of the reply buffer, if there is one.
     pub room: Option<usize>,
 }
 
-/// How a request succeeded.
+/// The result of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Done {
     /// The reply.
     pub reply: Reply,
-    /// What the operation leaves in lent memory, and the bytes of a read.
+    /// The content of the reply buffer, or the data of a read.
     pub data: Vec<u8>,
 }
 
@@ -104,7 +102,7 @@ type Result<T> = std::result::Result<T, OpError>;
 pub struct Model {
     nodes: BTreeMap<Ino, Node>,
     last_ino: Ino,
-    /// What is open; of a directory, also the position at which its list ends.
+    /// Open handles: the inode and, for a directory, the position at which its listing ends.
     handles: BTreeMap<Handle, (Ino, u64)>,
     last_handle: u64,
 }
@@ -116,7 +114,7 @@ struct Node {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     lookups: u64,
     opens: u64,
-    /// It has no name yet.
+    /// Created by `O_TMPFILE` and not linked yet.
     is_unnamed: bool,
 }
 
@@ -145,7 +143,7 @@ impl Directory {
         self.by_name.get(name).map(|pos| self.by_pos[pos].1)
     }
 
-    /// Has a name stand for an inode. One that has stood for another keeps its place.
+    /// Inserts or replaces an entry. A replaced entry keeps its position.
     fn insert(&mut self, name: &NameBuf, ino: Ino) {
         let pos = *self.by_name.entry(name.clone()).or_insert(self.next_pos);
         self.by_pos.insert(pos, (name.clone(), ino));
@@ -153,7 +151,7 @@ impl Directory {
     }
 
     fn remove(&mut self, name: &NameBuf) {
-        let pos = self.by_name.remove(name).expect("it was found");
+        let pos = self.by_name.remove(name).expect("the name was looked up");
         self.by_pos.remove(&pos);
     }
 }
@@ -188,7 +186,7 @@ impl Node {
         user.is_root() || user.uid == self.attr.uid
     }
 
-    /// Its data or its owner change.
+    /// Removes file capabilities, as a change of data or owner does.
     fn drop_capabilities(&mut self) {
         self.xattrs.remove(CAPABILITY);
     }
@@ -219,7 +217,7 @@ impl Node {
         Ok(())
     }
 
-    /// Brings the attributes that say how large the contents are up to date.
+    /// Updates `size` and `sectors` from the content.
     fn measure(&mut self) {
         if let Body::File(content) = &self.body {
             self.attr.size = content.size();
@@ -240,7 +238,7 @@ impl Model {
         };
         let body = Body::Directory(Directory::new(ROOT));
         let root = model.add(&User::ROOT, FileKind::Directory, permissions, 0, body, now);
-        let root = model.nodes.get_mut(&root).expect("it was just made");
+        let root = model.nodes.get_mut(&root).expect("the root was just added");
         root.attr.nlink = 2;
         root.lookups = 1;
         model
@@ -330,13 +328,13 @@ impl Model {
         }
     }
 
-    /// How many names an inode has, if it is there.
+    /// The link count of an inode, if it exists.
     #[must_use]
     pub fn links(&self, ino: Ino) -> Option<u32> {
         self.nodes.get(&ino).map(|node| node.attr.nlink)
     }
 
-    /// How many inodes there are, also without names.
+    /// Number of inodes, including orphans.
     #[must_use]
     pub fn count_inodes(&self) -> usize {
         self.nodes.len()
@@ -425,7 +423,7 @@ impl Model {
         ino
     }
 
-    /// Deletes an inode that nothing holds any more.
+    /// Deletes an inode that has no links, lookups or open handles.
     fn reap(&mut self, ino: Ino) {
         let unused = |node: &Node| node.attr.nlink == 0 && node.lookups == 0 && node.opens == 0;
         if self.nodes.get(&ino).is_some_and(unused) {
@@ -433,7 +431,7 @@ impl Model {
         }
     }
 
-    /// The entry of this name, for one who may search.
+    /// Looks up a name, after checking search permission.
     fn find(&self, user: &User, dir: Ino, name: &NameBuf) -> Result<Option<Ino>> {
         let directory = self.directory(dir)?;
         self.node(dir)?.may(user, SEARCH)?;
@@ -451,7 +449,7 @@ impl Model {
         Ok(Reply::Entry(self.entry(ino)?).into())
     }
 
-    /// Checks that a name can be put into a directory, or something without one be made there.
+    /// Checks that `name`, or an unnamed file if it is `None`, can be created in a directory.
     fn check_new(&self, user: &User, dir: Ino, name: Option<&NameBuf>) -> Result<()> {
         self.directory(dir)?;
         self.node(dir)?.may(user, SEARCH)?;
@@ -466,7 +464,7 @@ impl Model {
         self.node(dir)?.may(user, WRITE)
     }
 
-    /// Checks that an entry can be taken out of a directory, as that of a directory or not.
+    /// Checks that an entry can be removed, by rmdir if `as_directory` and otherwise by unlink.
     fn check_removal(&self, user: &User, dir: Ino, ino: Ino, as_directory: bool) -> Result<()> {
         let (parent, node) = (self.node(dir)?, self.node(ino)?);
         parent.may(user, WRITE | SEARCH)?;
@@ -556,8 +554,8 @@ impl Model {
         }
     }
 
-    /// Makes an inode, with its first name if it gets one.
-    #[expect(clippy::too_many_arguments, reason = "each is a field of what is made")]
+    /// Creates an inode, and links it if it has a name.
+    #[expect(clippy::too_many_arguments, reason = "each is a field of the new inode")]
     fn make_node(
         &mut self,
         user: &User,
@@ -636,7 +634,7 @@ impl Model {
         Ok(Reply::Empty.into())
     }
 
-    /// One name of the inode, which was in this directory, has gone.
+    /// Updates link counts after a name of the inode was removed from `dir`.
     fn drop_link(&mut self, dir: Ino, ino: Ino, now: Time) -> Result<()> {
         let node = self.node_mut(ino)?;
         node.attr.ctime = now;
@@ -756,7 +754,7 @@ impl Model {
         self.put_moved(now, other, to_dir, dir, name)
     }
 
-    /// Puts an inode that was in one directory into another.
+    /// Links an inode that moves from one directory to another.
     fn put_moved(&mut self, now: Time, ino: Ino, from: Ino, to: Ino, name: &NameBuf) -> Result<()> {
         self.directory_mut(to)?.insert(name, ino);
         self.node_mut(ino)?.attr.ctime = now;
@@ -1050,7 +1048,7 @@ fn fallocate(content: &mut Content, at: u64, len: u64, mode: FallocateMode) {
     }
 }
 
-/// Bytes for a caller who has so much room, or only wants to know how much it takes.
+/// Returns `data` if it fits in the reply buffer, or only its size if there is no buffer.
 fn give(data: Vec<u8>, room: Option<usize>) -> Result<Done> {
     match room {
         None => Ok(Reply::Size(data.len() as u32).into()),

@@ -4,7 +4,7 @@
 //!
 //! # Invariants
 //!
-//! * Block accounting ([`Census`]) starts from a confirmed root and uses the disk's current
+//! * Block accounting (`Census`) starts from a confirmed root and uses the disk's current
 //!   content, including cached writes.
 //! * A client's record holds the number of its last applied transaction. The expected file extents
 //!   and runs follow only from the logged requests up to that number.
@@ -78,7 +78,7 @@ pub struct Log {
     /// commits, which do not touch what they have locked.
     left: BTreeMap<LockName, CommitNo>,
     /// The newest manifest that the leader of each term has announced to any mount.
-    told: BTreeMap<Term, CommitNo>,
+    announced: BTreeMap<Term, CommitNo>,
     /// The term in which each orphan inode was created. Inode numbers start at 1.
     inos: Vec<Term>,
     /// Replies since the last check that no other client uses an inode: recipient and inode.
@@ -153,15 +153,16 @@ impl Log {
 
     /// Records that the leader of this term announced this manifest to a mount.
     pub fn saw(&mut self, term: Term, root: CommitNo) {
-        let told = self.told.entry(term).or_default();
-        *told = root.max(*told);
+        let announced = self.announced.entry(term).or_default();
+        *announced = root.max(*announced);
     }
 
     /// Records the release of a lock to the leader of this term.
     pub fn released(&mut self, name: LockName, term: Term) {
-        let told = self.told.range(..=term).map(|(_, root)| *root).max().unwrap_or_default();
+        let announced =
+            self.announced.range(..=term).map(|(_, root)| *root).max().unwrap_or_default();
         let left = self.left.entry(name).or_default();
-        *left = told.max(*left);
+        *left = announced.max(*left);
     }
 
     /// A lock was granted by the leader of this term, with this manifest.

@@ -2,8 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Blocks lie before the end of the file, but for reserved ones; what is behind the end in the
-//!   last block is zero.
+//! * Only `Reserved` blocks lie past EOF, and the bytes past EOF in the last block are zero.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +11,9 @@ pub(super) const BLOCK: u64 = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stored {
-    /// Bytes were written.
+    /// Written data.
     Data(Box<[u8; BLOCK as usize]>),
-    /// There is space, which reads as zeros.
+    /// Allocated space that reads as zeros.
     Reserved,
 }
 
@@ -64,7 +63,7 @@ impl Content {
         }
         match stored {
             Stored::Data(data) => data,
-            Stored::Reserved => unreachable!("it was just filled"),
+            Stored::Reserved => unreachable!("the block was just filled"),
         }
     }
 
@@ -76,7 +75,7 @@ impl Content {
         self.size = size;
     }
 
-    /// Zeroes what is stored of these bytes.
+    /// Zeroes the stored bytes in this range.
     fn blank(&mut self, at: u64, end: u64) {
         for (block, from, to) in pieces(at, end) {
             if let Some(Stored::Data(data)) = self.blocks.get_mut(&block) {
@@ -85,7 +84,7 @@ impl Content {
         }
     }
 
-    /// Makes the file longer; reserved space behind the old end stays.
+    /// Extends the file. Reserved space past the old EOF is kept.
     pub(super) fn grow(&mut self, size: u64) {
         self.size = self.size.max(size);
     }
@@ -96,7 +95,7 @@ impl Content {
         }
     }
 
-    /// Makes a hole. What covers the last block up to the end of the file covers it wholly.
+    /// Punches a hole. A range that reaches EOF extends to the end of its last block.
     pub(super) fn punch(&mut self, at: u64, len: u64) {
         let end = at + len;
         let end = if end < self.size { end } else { end.next_multiple_of(BLOCK) };
@@ -108,7 +107,7 @@ impl Content {
         }
     }
 
-    /// The next offset whose block holds data, or doesn't.
+    /// The next offset in a block with data or, unless `data`, without.
     pub(super) fn seek(&self, at: u64, data: bool) -> Option<u64> {
         if at >= self.size {
             return None;
@@ -123,7 +122,7 @@ impl Content {
     }
 }
 
-/// The blocks that bytes from `at` to `end` lie in, each with the range of its bytes.
+/// The blocks that the byte range `at..end` covers, each with its range within the block.
 fn pieces(at: u64, end: u64) -> impl Iterator<Item = (u64, usize, usize)> {
     let blocks = if at < end { at / BLOCK..end.div_ceil(BLOCK) } else { 0..0 };
     blocks.map(move |block| {

@@ -1,9 +1,9 @@
-//! Calls made to the kernel, below a directory.
+//! Runs script steps as real system calls in a directory of the host.
 //!
 //! # Invariants
 //!
-//! * A call is made by one thread with the user's credentials, which are put back before anything
-//!   else.
+//! * A call runs on one thread with the user's credentials. Root's credentials are restored
+//!   immediately afterwards.
 
 use super::User;
 use super::script::{
@@ -31,11 +31,11 @@ pub struct Host {
 
 type Done<T> = rustix::io::Result<T>;
 
-/// What statfs(2) says of ext4.
+/// The `f_type` of ext4 in statfs(2).
 const EXT4: i64 = 0xef53;
 
-/// Where a directory to compare with can be made: on ext4, by whose details a model goes where file
-/// systems differ (tmpfs leaves a directory's times alone when an entry is replaced).
+/// A temporary directory on ext4, if there is one. The model follows ext4 where file systems
+/// differ: tmpfs, for example, does not update a directory's times when an entry is replaced.
 #[must_use]
 pub fn reference_place() -> Option<PathBuf> {
     let mut places = [std::env::temp_dir(), PathBuf::from("/var/tmp")].into_iter();
@@ -43,14 +43,14 @@ pub fn reference_place() -> Option<PathBuf> {
 }
 
 impl Host {
-    /// This directory. Sets the process's umask.
+    /// Uses this directory, and sets the process's umask.
     #[must_use]
     pub fn new(root: PathBuf) -> Host {
         rustix::process::umask(Mode::from_raw_mode(UMASK.into()));
         Host { root, slots: Default::default() }
     }
 
-    /// Whether the file system can make ranges of zeros.
+    /// Whether the file system supports `FALLOC_FL_ZERO_RANGE`.
     #[must_use]
     pub fn can_zero(&self) -> bool {
         let path = self.root.join("probe");
@@ -67,7 +67,7 @@ impl Host {
         at
     }
 
-    /// Whether the call isn't one about file systems. Found out as user 0, whoever makes it.
+    /// Whether the step is skipped because it does not exercise the file system. Evaluated as root.
     fn skips(&self, step: &Step) -> bool {
         let kind = |path| {
             let stat = fs::lstat(self.at(path)).ok()?;
@@ -229,7 +229,7 @@ impl Host {
     fn look(&self, at: &std::path::Path, path: &str, seen: &mut Snapshot) {
         let flags = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
         let Ok(statx) = fs::statx(CWD, at, AtFlags::SYMLINK_NOFOLLOW, flags) else { return };
-        let lstat = fs::lstat(at).expect("it was there a moment ago");
+        let lstat = fs::lstat(at).expect("statx just found the file");
         let entry = Seen {
             stat: stat(&lstat),
             id: (statx.stx_ino, statx.stx_btime.tv_sec, statx.stx_btime.tv_nsec),
@@ -280,7 +280,7 @@ impl Subject for Host {
                 .map(|name| {
                     let mut value = vec![0; 70000];
                     let name = std::ffi::OsStr::from_bytes(name);
-                    let len = fs::lgetxattr(&at, name, &mut value).expect("it is listed");
+                    let len = fs::lgetxattr(&at, name, &mut value).expect("the xattr is listed");
                     [name.as_bytes(), b"=", &value[..len]].concat()
                 })
                 .collect();
@@ -347,11 +347,11 @@ fn timespec(time: TimeArg) -> Timespec {
 }
 
 fn kind(kind: FileType) -> FileKind {
-    FileKind::of_mode(kind.as_raw_mode()).expect("the kernel knows no other types")
+    FileKind::of_mode(kind.as_raw_mode()).expect("a known file type")
 }
 
 fn stat(stat: &fs::Stat) -> Stat {
-    let kind = FileKind::of_mode(stat.st_mode).expect("the kernel knows no other types");
+    let kind = FileKind::of_mode(stat.st_mode).expect("a known file type");
     Stat {
         kind,
         permissions: (stat.st_mode & 0o7777) as u16,
@@ -363,21 +363,21 @@ fn stat(stat: &fs::Stat) -> Stat {
     }
 }
 
-/// Takes on a user's credentials, from user 0 or back to it.
+/// Switches the thread from root to a user's credentials, or back.
 fn assume(user: &User) {
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
     let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
     if user.uid == 0 {
-        set_thread_res_uid(uid, uid, uid).expect("the saved user is 0");
+        set_thread_res_uid(uid, uid, uid).expect("the saved uid is 0");
     }
-    set_thread_groups(&groups).expect("user 0 may");
-    set_thread_res_gid(gid, gid, Gid::ROOT).expect("user 0 may");
+    set_thread_groups(&groups).expect("root may change credentials");
+    set_thread_res_gid(gid, gid, Gid::ROOT).expect("root may change credentials");
     if user.uid != 0 {
-        set_thread_res_uid(uid, uid, Uid::ROOT).expect("user 0 may");
+        set_thread_res_uid(uid, uid, Uid::ROOT).expect("root may change credentials");
     }
 }
 
-/// What an errno means.
+/// The operation error for an errno.
 fn outcome(errno: Errno) -> OpError {
     match errno {
         Errno::PERM => OpError::NotPermitted,

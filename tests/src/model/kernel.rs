@@ -1,37 +1,33 @@
-//! What Linux does between the system calls of processes and a FUSE mount: a model of its VFS and
-//! of its FUSE client, as far as a mount can tell.
+//! A model of Linux's VFS and FUSE client, as far as a mount can observe them.
 //!
 //! ```text
-//!   process --system call--> [locks of inodes, names, inodes] --request--> queue
-//!      ^                                                                     |  read by the mount
-//!      |   answer, or EINTR                                                  v
-//!      +------------------------------------------------------------ under way
+//!   process --system call--> [inode locks, dentries, inodes] --request--> queue
+//!      ^                                                                    |  read by the mount
+//!      |   reply, or EINTR                                                  v
+//!      +----------------------------------------------------------- in flight
 //! ```
 //!
-//! Nothing is cached beyond what an answer allows: names and attributes for as long as it says, or
-//! until they are taken back (`beliefs`). Beyond that a name that is known is looked up again each
-//! time, and only saves the directory's lock. Bytes aren't kept.
+//! Dentries and attributes are cached until their TTL expires or they are invalidated (see
+//! `cache`). An expired dentry is revalidated at each use, and only saves taking the directory's
+//! lock. File data is not cached.
 //!
 //! # Invariants
 //!
-//! * The kernel owes the mount one forgotten lookup for each that an answer has counted, and pays
-//!   all when it lets go of an inode, some time after its last use.
-//! * A request that the mount has read is waited for, whatever signals come; the mount is told of
-//!   the first. One that it has not read is dropped if the process is killed.
-//! * Locks are taken and held as Linux holds them: a directory's while a name in it is looked up
-//!   for the first time, made, moved or removed, or the directory is listed; a file's while it is
+//! * `Inode::lookups` counts the replies that incremented the inode's lookup count. The kernel
+//!   returns them all in a FORGET when it evicts the inode, some time after its last use.
+//! * A process waits for a request that the mount has read, regardless of signals. The first signal
+//!   sends an INTERRUPT. A request that is still queued is dropped if the process is killed.
+//! * Locks are held as in Linux. A directory's lock is held while a name in it is first looked up,
+//!   created, renamed or removed, and while it is listed. A file's lock is held while it is
 //!   written, resized or synced.
-//! * A directory that is in use lies in another up to the root, also when its name isn't known any
-//!   more. It comes to lie in another only while nobody moves names between directories, and
-//!   nobody changes names in the one that it is in: so whoever holds locks of two directories has
-//!   taken the upper one first.
-//!
-//! What this module deliberately doesn't know: what calls are made, and what they should give.
+//! * A directory in use has a chain of parents up to the root, even if its dentry was dropped. Its
+//!   `parent` changes only while no cross-directory rename runs and no names change in the old
+//!   parent. A process that holds two directory locks has therefore locked the ancestor first.
 
 use crate::model::{Done, User};
 use crate::sim::platform::{Call, LENT_BYTES, Platform};
 use crate::sim::rng::{Chance, Rng};
-use cache::{Beliefs, Heard};
+use cache::{Heard, KernelCache};
 use history::{History, Life, Ticket};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError};
@@ -54,15 +50,15 @@ pub mod sema;
 mod tests;
 pub mod threads;
 
-/// Bytes that one READ or WRITE moves at most: as `max_pages` of a mount would say.
+/// Maximum size of one READ or WRITE, as a mount's `max_pages` would set it.
 pub const IO_BYTES: u32 = 8 << 10;
 
-/// Why a call has failed.
+/// The error of a system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The mount says so.
+    /// The mount returned this error.
     Op(OpError),
-    /// A signal has come before the mount has heard of it.
+    /// A signal arrived before the mount read the request.
     Interrupted,
     /// The connection to the mount has ended: ENOTCONN, or ECONNABORTED.
     NotConnected,
@@ -71,82 +67,82 @@ pub enum Failure {
 /// A signal to a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// One that it handles.
+    /// A signal that the process handles.
     Handled,
-    /// One that ends it.
+    /// A fatal signal.
     Kill,
 }
 
-/// Names a process.
+/// A process id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pid(pub u32);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
-    /// The mount has not read it.
+    /// The mount has not read the request.
     Queued,
-    /// The mount has it, under this number.
+    /// The mount has the request, under this call id.
     UnderWay(u64),
     Answered(Result<Done, OpError>),
-    /// The connection has ended.
+    /// The connection was aborted.
     Cut,
 }
 
 #[derive(Debug)]
 struct Request {
     call: Call,
-    /// Who waits for it, if anybody.
+    /// The waiting process, if any.
     pid: Option<Pid>,
     stage: Stage,
-    /// The mount is to be told, or has been, that a signal has come.
+    /// An INTERRUPT has been or will be sent for this request.
     interrupted: bool,
     ticket: Option<Ticket>,
-    /// What holds of its answer.
-    heard: Heard,
+    /// The caching information of its reply.
+    cache_info: Heard,
 }
 
 #[derive(Debug, Default)]
 struct Running {
     signal: Option<Signal>,
-    /// What its calls are part of.
+    /// The history round that its calls belong to.
     round: Option<u32>,
     /// Its call is being repeated after ESTALE.
     retrying: bool,
 }
 
-/// An inode that the kernel knows.
+/// An inode in the kernel's inode cache.
 #[derive(Debug, Default)]
 struct Inode {
-    /// Lookups to be given back.
+    /// The lookup count to return in a FORGET.
     lookups: u64,
-    /// Open files, and calls that work on it.
+    /// References from open files and running calls.
     pins: u32,
     /// `i_rwsem`.
     sema: Sema,
-    /// The directory in which this one lies, from when it was found there until nobody uses it:
-    /// `d_parent` of the only dentry that a directory has. Nothing else has one here.
+    /// A directory's parent, from its lookup until it is unused: `d_parent` of its only dentry.
+    /// `None` for other inodes.
     parent: Option<Ino>,
 }
 
-/// How much was done.
+/// Kernel model statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// Requests answered.
     pub requests: u64,
-    /// Requests that a signal met under way.
+    /// Requests interrupted by a signal while in flight.
     pub interrupts: u64,
-    /// Those of them that ended with EINTR.
+    /// Interrupted requests that ended with EINTR.
     pub given_up: u64,
     /// Requests that were dropped before the mount had read them.
     pub dropped: u64,
-    /// Lookups given back.
+    /// Lookups returned in FORGETs.
     pub forgotten: u64,
-    /// Looks that asked nobody.
+    /// Lookups and getattrs served from the cache.
     pub believed: u64,
 }
 
 impl Counts {
-    /// Adds what was done elsewhere.
+    /// Adds another kernel's statistics.
     pub fn add(&mut self, other: &Counts) {
         self.requests += other.requests;
         self.interrupts += other.interrupts;
@@ -157,9 +153,9 @@ impl Counts {
     }
 }
 
-/// What one kernel knows of one mount.
+/// One kernel's state for one mount.
 struct State {
-    life: Life,
+    instance: Life,
     history: Rc<RefCell<History>>,
     moves: Moves,
     rng: Rng,
@@ -167,22 +163,22 @@ struct State {
     requests: BTreeMap<u64, Request>,
     queue: VecDeque<u64>,
     forgets: VecDeque<(Ino, u64)>,
-    /// Forgets that the mount has, which it answers to nobody.
+    /// FORGETs in flight. No process waits for them.
     forgetting: Vec<u64>,
     interrupts: VecDeque<u64>,
     inodes: BTreeMap<Ino, Inode>,
     names: BTreeMap<(Ino, NameBuf), Ino>,
-    beliefs: Beliefs,
+    cache: KernelCache,
     /// Names that are being looked up for the first time.
     in_lookup: BTreeSet<(Ino, NameBuf)>,
     /// Held across renames from one directory to another.
     rename: Sema,
     processes: BTreeMap<Pid, Running>,
     aborted: bool,
-    /// The moment of the last exchange, and that at which the lease was last known to be there.
+    /// Logical times of the last exchange, and of the last known valid lease.
     exchanged: u64,
     good_until: u64,
-    /// Whether an answer proves that.
+    /// Whether a successful reply proves that the lease is valid.
     sure: bool,
     ticks: u64,
     counts: Counts,
@@ -192,11 +188,11 @@ struct State {
 #[derive(Clone)]
 pub struct Kernel(Rc<RefCell<State>>);
 
-/// A lock that is held.
+/// A lock guard.
 #[must_use]
 struct Held {
     kernel: Kernel,
-    /// Of this inode; or the one of renames.
+    /// The locked inode, or `None` for the rename lock.
     ino: Option<Ino>,
     hold: Hold,
 }
@@ -212,7 +208,7 @@ impl Drop for Held {
     }
 }
 
-/// An inode that is in use.
+/// A reference that keeps an inode in use.
 #[must_use]
 struct Pin {
     kernel: Kernel,
@@ -232,12 +228,12 @@ impl State {
         self.inodes.entry(ino).or_default()
     }
 
-    /// An answer has counted a lookup.
+    /// Counts a reply that incremented the lookup count.
     fn count_lookup(&mut self, attr: &Attr) {
         self.inode(attr.ino).lookups += 1;
     }
 
-    /// Lets go of the name, and of what is below it.
+    /// Drops a dentry and its descendants.
     fn drop_name(&mut self, dir: Ino, name: &NameBuf) {
         if let Some(ino) = self.names.remove(&(dir, name.clone())) {
             self.drop_below(ino);
@@ -254,7 +250,7 @@ impl State {
         }
     }
 
-    /// The name is this inode's, which, if it is a directory, has no other.
+    /// Adds a dentry. For a directory, drops any other dentry of the inode.
     fn give_name(&mut self, dir: Ino, name: &NameBuf, ino: Ino, kind: FileKind) {
         if kind == FileKind::Directory {
             self.names.retain(|_, at| *at != ino);
@@ -267,13 +263,13 @@ impl State {
         }
     }
 
-    /// Whether a name in the directory is known, or a directory that is in use lies in it.
+    /// Whether the directory has a child dentry, or is the parent of a directory in use.
     fn has_below(&self, dir: Ino) -> bool {
         self.names.keys().any(|(at, _)| *at == dir)
             || self.inodes.values().any(|inode| inode.parent == Some(dir))
     }
 
-    /// Whether a process uses it, or a name leads to it or on from it.
+    /// Whether the inode is pinned, has a dentry or has children.
     fn is_held(&self, ino: Ino) -> bool {
         let pinned = self.inodes.get(&ino).is_some_and(|inode| inode.pins > 0);
         ino == ROOT
@@ -282,7 +278,7 @@ impl State {
             || self.has_below(ino)
     }
 
-    /// A directory that nobody uses any more lies nowhere, and so on upwards.
+    /// Detaches an unused directory from its parent, and repeats that for its ancestors.
     fn release(&mut self, ino: Ino) {
         let mut at = ino;
         while !self.is_held(at)
@@ -303,8 +299,8 @@ impl State {
         std::iter::successors(Some(dir), above).any(|at| at == ino)
     }
 
-    /// Whether a directory that was found in `dir` may come to lie there: `d_splice_alias`, which
-    /// waits for no lock.
+    /// Checks that a directory found in `dir` may be reparented to it. Models `d_splice_alias`,
+    /// which never waits for a lock.
     fn check_move(&self, dir: Ino, ino: Ino) -> Result<(), OpError> {
         if self.is_within(dir, ino) {
             return Err(OpError::Loop);
@@ -317,12 +313,12 @@ impl State {
         }
     }
 
-    /// Forgets an inode, if it isn't used.
+    /// Evicts an inode if it is unused, and queues its FORGET.
     fn evict(&mut self, ino: Ino) {
         if self.is_used(ino) {
             return;
         }
-        self.beliefs.evict(ino);
+        self.cache.evict(ino);
         if let Some(inode) = self.inodes.remove(&ino)
             && inode.lookups > 0
         {
@@ -330,12 +326,12 @@ impl State {
         }
     }
 
-    /// Takes back memory: some names, and inodes that aren't used.
+    /// Reclaims memory: drops random dentries and unused inodes.
     fn shrink(&mut self, chance: Chance) {
         let names: Vec<_> = self.names.keys().cloned().collect();
         for (dir, name) in names {
-            // An open file may have been opened by another name. Who renames or unlinks one has it
-            // locked, and holds on to the name.
+            // An open file may have been opened by another name. A rename or unlink holds the
+            // inode's lock and keeps the dentry.
             let in_use =
                 |inode: &Inode| inode.parent.is_some() && inode.pins > 0 || !inode.sema.is_idle();
             let leaf =
@@ -357,13 +353,13 @@ impl State {
             return;
         };
         self.note_changes(&op, &result);
-        let request = self.requests.get_mut(&id).expect("it is there");
+        let request = self.requests.get_mut(&id).expect("the request exists");
         self.counts.requests += 1;
         self.counts.given_up += u64::from(result == Err(OpError::Interrupted));
         let good = !matches!(result, Err(OpError::Io | OpError::Interrupted));
         if good && self.sure {
             self.good_until = self.exchanged;
-            self.history.borrow_mut().good(self.life, self.good_until);
+            self.history.borrow_mut().good(self.instance, self.good_until);
         }
         if let Some(ticket) = request.ticket.take() {
             self.history.borrow_mut().end(ticket, Some(&result));
@@ -379,11 +375,11 @@ impl State {
 impl Kernel {
     /// A kernel that has just mounted.
     #[must_use]
-    pub fn new(life: Life, history: Rc<RefCell<History>>, rng: Rng) -> Kernel {
+    pub fn new(instance: Life, history: Rc<RefCell<History>>, rng: Rng) -> Kernel {
         let good_until = history.borrow_mut().moment();
         let root = Inode { pins: 1, ..Inode::default() };
         Kernel(Rc::new(RefCell::new(State {
-            life,
+            instance,
             history,
             moves: Moves::default(),
             rng,
@@ -395,7 +391,7 @@ impl Kernel {
             interrupts: VecDeque::new(),
             inodes: BTreeMap::from([(ROOT, root)]),
             names: BTreeMap::new(),
-            beliefs: Beliefs::default(),
+            cache: KernelCache::default(),
             in_lookup: BTreeSet::new(),
             rename: Sema::default(),
             processes: BTreeMap::new(),
@@ -408,31 +404,31 @@ impl Kernel {
         })))
     }
 
-    /// What lets its threads go on.
+    /// The progress counter of its threads.
     #[must_use]
     pub fn moves(&self) -> Moves {
         self.0.borrow().moves.clone()
     }
 
-    /// Which mount it is.
+    /// The mount's identity.
     #[must_use]
     pub fn life(&self) -> Life {
-        self.0.borrow().life
+        self.0.borrow().instance
     }
 
-    /// The last moment at which the mount is known to have had its lease.
+    /// The last logical time at which the mount is known to have had its lease.
     #[must_use]
     pub fn good_until(&self) -> u64 {
         self.0.borrow().good_until
     }
 
-    /// How much was done since this was last asked.
+    /// Returns the statistics and resets them.
     #[must_use]
     pub fn take_counts(&self) -> Counts {
         std::mem::take(&mut self.0.borrow_mut().counts)
     }
 
-    /// Whether nothing is asked, and nothing is owed.
+    /// Whether no request is pending and all lookups have been forgotten.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let state = self.0.borrow();
@@ -442,12 +438,13 @@ impl Kernel {
             && state.inodes.keys().all(|ino| *ino == ROOT)
     }
 
-    /// Whether a mount that answers has its lease: one whose clock stood still may be mistaken.
+    /// Sets whether a reply proves that the mount has its lease. It does not if the clock had
+    /// stopped.
     pub fn set_sure(&self, sure: bool) {
         self.0.borrow_mut().sure = sure;
     }
 
-    /// What it is doing, for people: requests, and locks that are held or waited for.
+    /// Lists requests and busy locks, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let state = self.0.borrow();
@@ -461,7 +458,7 @@ impl Kernel {
         format!("{requests:?}, {lookups} lookups, {forgets} forgets, locks {locks:?}")
     }
 
-    /// Time goes on, by a little.
+    /// Advances time by one tick.
     pub fn tick(&self) {
         let mut state = self.0.borrow_mut();
         state.ticks += 1;
@@ -471,7 +468,7 @@ impl Kernel {
         }
     }
 
-    /// Lets go of all that isn't used, as an unmount does.
+    /// Drops all unused dentries and inodes, as an unmount does.
     pub fn shrink_all(&self) {
         let mut state = self.0.borrow_mut();
         while !state.names.is_empty() {
@@ -480,7 +477,7 @@ impl Kernel {
         state.shrink(Chance::ALWAYS);
     }
 
-    /// The connection ends: every call fails.
+    /// Aborts the connection: every call fails.
     pub fn abort(&self) {
         let mut guard = self.0.borrow_mut();
         let state = &mut *guard;
@@ -518,14 +515,14 @@ impl Kernel {
             let first = !std::mem::replace(&mut request.interrupted, true);
             match request.stage {
                 Stage::UnderWay(_) if first => state.interrupts.push_back(*id),
-                // The mount will be told when it has read the request.
+                // A queued request gets its INTERRUPT once the mount has read it.
                 Stage::Queued | Stage::UnderWay(_) | Stage::Answered(_) | Stage::Cut => {}
             }
         }
     }
 
-    /// Whether there is something to hand over or to take. If not, the mount has its lease at this
-    /// moment, should it answer later.
+    /// Whether [`exchange`](Self::exchange) has work. If not, records the current logical time: a
+    /// later reply proves that the mount had its lease now.
     #[must_use]
     pub fn has_news(&self, platform: &Platform) -> bool {
         let mut guard = self.0.borrow_mut();
@@ -534,27 +531,27 @@ impl Kernel {
             Stage::UnderWay(call) => platform.has_ended(call),
             Stage::Queued | Stage::Answered(_) | Stage::Cut => false,
         };
-        let news = !state.queue.is_empty()
+        let has_work = !state.queue.is_empty()
             || !platform.recalls.is_empty()
-            || state.beliefs.is_forgetting()
+            || state.cache.is_forgetting()
             || !state.forgets.is_empty()
             || !state.interrupts.is_empty()
             || state.forgetting.iter().any(|call| platform.has_ended(*call))
             || state.requests.values().any(ended);
-        if !news {
+        if !has_work {
             state.exchanged = state.history.borrow_mut().moment();
         }
-        news
+        has_work
     }
 
-    /// Hands over what is queued, as far as the mount reads it now, and takes what it answers.
+    /// Collects the mount's replies, and passes it a random number of queued requests.
     pub fn exchange(&self, platform: &mut Platform, now: Instant) {
         let mut guard = self.0.borrow_mut();
         let state = &mut *guard;
         if state.aborted {
             return;
         }
-        let under_way: Vec<(u64, u64)> = state
+        let in_flight: Vec<(u64, u64)> = state
             .requests
             .iter()
             .filter_map(|(id, request)| match request.stage {
@@ -562,10 +559,10 @@ impl Kernel {
                 Stage::Queued | Stage::Answered(_) | Stage::Cut => None,
             })
             .collect();
-        for (id, call) in under_way {
+        for (id, call) in in_flight {
             let valid = platform.valid(call);
             if let Some(result) = platform.take(call) {
-                state.requests.entry(id).and_modify(|request| request.heard.valid = valid);
+                state.requests.entry(id).and_modify(|request| request.cache_info.valid = valid);
                 state.note_end(id, result);
             }
         }
@@ -598,7 +595,7 @@ impl Kernel {
         }
     }
 
-    /// Queues a request. What is part of a round is remembered.
+    /// Queues a request, and records it in the history if it belongs to a round.
     fn send(
         &self,
         (pid, user): (Option<Pid>, &User),
@@ -621,13 +618,13 @@ impl Kernel {
         );
         let room = takes.then_some(LENT_BYTES);
         let call = Call { user: user.clone(), now, op, data };
-        let ticket = round.and_then(|round| history.begin_call(round, state.life, &call, room));
+        let ticket = round.and_then(|round| history.begin_call(round, state.instance, &call, room));
         let stage = Stage::Queued;
-        // A signal that has come meets every request up to the end of the call.
+        // A pending signal interrupts every request until the system call returns.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);
         let interrupted = signal.is_some() && !is_forced(&call.op);
-        let heard = Heard { asked: state.beliefs.changes(), ..Heard::default() };
-        let request = Request { call, pid, stage, interrupted, ticket, heard };
+        let cache_info = Heard { asked: state.cache.changes(), ..Heard::default() };
+        let request = Request { call, pid, stage, interrupted, ticket, cache_info };
         state.requests.insert(id, request);
         state.queue.push_back(id);
         Some(id)
@@ -645,7 +642,7 @@ impl Kernel {
                 Stage::Answered(result) => result.clone().map_err(Failure::Op),
                 Stage::Cut => Err(Failure::NotConnected),
                 Stage::Queued if killed && !is_forced(&request.call.op) => {
-                    // Nobody has seen it, so it never was.
+                    // The mount never saw the request, so it had no effect.
                     state.counts.dropped += 1;
                     state.queue.retain(|queued| *queued != id);
                     if let Some(ticket) = request.ticket.take() {
@@ -657,7 +654,7 @@ impl Kernel {
                 Stage::Queued | Stage::UnderWay(_) => return None,
             };
             let request = state.requests.remove(&id)?;
-            state.beliefs.hear(pid, request.heard);
+            state.cache.hear(pid, request.cache_info);
             Some(result)
         })
         .await
@@ -695,7 +692,7 @@ impl Kernel {
     }
 }
 
-/// Whether a signal doesn't reach a request: the close of a file must not be lost.
+/// Whether a request ignores signals. The close of a file must not be lost.
 fn is_forced(op: &Op) -> bool {
     matches!(op, Op::Flush { .. } | Op::Release { .. } | Op::Releasedir { .. })
 }

@@ -1,13 +1,11 @@
-//! Mounts that share a lock server and a disk of items, driven by hand: what stands between a
-//! mount's file operations and the rest of a node, as plain as can be.
+//! A minimal harness for the file operations of several mounts, which share a lock server and an
+//! in-memory item store. It replaces the rest of a node.
 //!
 //! # Invariants
 //!
-//! * What happens next is a function of the seed: which task runs, which message travels, when a
-//!   transaction begins and ends, where a fill stops.
-//! * A transaction is durable at once as a whole; what a task reads is the newest root, or cached.
-//!
-//! What this module deliberately doesn't know: what an operation should answer.
+//! * The seed determines the schedule: which task runs, which message is delivered, when a
+//!   transaction begins and ends, and where a cache fill stops.
+//! * A transaction becomes durable atomically. A task reads from the cache or the newest root.
 
 use crate::sim::rng::{Chance, Rng};
 use outrider_core::arena::{Arena, REGION_ALIGN};
@@ -33,57 +31,57 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use zerocopy::IntoBytes;
 
-/// Tasks of one mount at a time.
+/// Concurrent tasks per mount.
 pub const TASKS: usize = 4;
 
 const BLOCK: usize = 4096;
 const TERM: Term = Term::new(1, 0);
-/// With which names are hashed.
+/// The key for name hashes.
 pub const SECRET: NameSecret = NameSecret([7; 16]);
 const GROUP: u64 = 1024;
 
-/// A request at work.
+/// A request in progress.
 pub struct Running {
-    /// Names it.
+    /// Its id.
     pub id: u64,
-    /// Who asks.
+    /// The caller.
     pub caller: Caller,
     /// The caller's other groups.
     pub groups: Vec<u32>,
-    /// What times become.
+    /// The time for timestamps.
     pub now: Time,
-    /// What is asked.
+    /// The operation.
     pub op: Op,
-    /// Lent memory, and how much of it means something.
+    /// The request buffer, and the length of its valid data.
     pub lent: Option<(Vec<u8>, usize)>,
     /// The bytes of a write, or those that were read.
     pub data: Vec<u8>,
     task: Task,
     moved: usize,
     wait: Option<Wait>,
-    /// It waits for what stands in [`World::outside`].
+    /// The request waits for its entry in [`World::outside`] to be served.
     parked: bool,
 }
 
-/// What a request wants of somebody outside.
+/// Work that a request needs from the front end.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "transfers are the usual case")]
 pub enum Outside {
-    /// That data are moved.
+    /// A data transfer.
     Transfer(Transfer),
-    /// That bytes become zeros on the device.
+    /// Zeroing of a range on the device.
     Zero(Stretch),
-    /// To know whether the caller is in this group.
+    /// A query about the caller's credentials.
     Ask(Caller, Question),
 }
 
-/// How a request ended.
+/// A completed request.
 pub struct Ended {
     /// The request.
     pub running: Running,
     /// Its answer.
     pub result: Result<Reply, OpError>,
-    /// The inode, if it was a deletion.
+    /// Whether the task was the deletion of an orphan.
     pub deleted: bool,
 }
 
@@ -114,17 +112,17 @@ pub struct Mount<'m> {
     down: VecDeque<ToClient>,
 }
 
-/// What happened.
+/// Harness statistics.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Counts {
-    /// Requests ended.
+    /// Requests completed.
     pub requests: u64,
     /// Runs of tasks.
     pub runs: u64,
     /// Runs that ended in a wait, by kind: fill, transaction, snapshot, lock, busy, numbers,
     /// blocks.
     pub waits: [u64; 7],
-    /// Groups asked for.
+    /// Credential queries.
     pub groups: u64,
     /// Transfers.
     pub transfers: u64,
@@ -132,14 +130,14 @@ pub struct Counts {
     pub zeroed: u64,
     /// Transactions.
     pub transactions: u64,
-    /// Locks given back.
+    /// Locks revoked.
     pub revokes: u64,
     /// Inodes deleted.
     pub deleted: u64,
 }
 
 impl Counts {
-    /// Adds what happened elsewhere.
+    /// Adds the statistics of another world.
     pub fn add(&mut self, other: &Counts) {
         self.requests += other.requests;
         self.runs += other.runs;
@@ -157,7 +155,7 @@ impl Counts {
 
 /// All mounts, the lock server and the disk.
 pub struct World<'m> {
-    /// What is drawn.
+    /// The source of randomness.
     pub rng: Rng,
     /// The mounts.
     pub mounts: Vec<Mount<'m>>,
@@ -179,15 +177,16 @@ pub struct World<'m> {
     orphans: BTreeSet<Ino>,
     /// No more blocks are lent.
     pub full: bool,
-    /// Inode numbers that are lent at a time, of a group of their own.
+    /// Inode numbers per loan. Each loan is in its own inode group.
     pub inos_lent: u64,
-    /// By how much transaction numbers grow.
+    /// The range of increments between transaction sequence numbers.
     pub seq_steps: RangeInclusive<u64>,
-    /// A request that [`step`](World::step) leaves alone.
+    /// A request that [`step`](World::step) does not run.
     pub late: Option<u64>,
-    /// If data and groups are somebody else's business: what requests of which mounts want.
+    /// If set, transfers and credential queries are queued here, with their mount and request id,
+    /// for an external front end.
     pub outside: Option<VecDeque<(usize, u64, Outside)>>,
-    /// What happened.
+    /// The statistics.
     pub counts: Counts,
 }
 
@@ -213,7 +212,7 @@ impl<'m> Mount<'m> {
     /// A mount that keeps so many idle locks.
     fn carve(arena: &mut Arena<'m>, id: ClientId, idle: u32) -> Mount<'m> {
         let item_limits = items::Limits { fills: 2, ..items::Limits::least(change_needs()) };
-        item_limits.validate().expect("the least works");
+        item_limits.validate().expect("the minimum limits are valid");
         let (ops, holds_per_op) = (TASKS as u32, HOLDS_MAX as u32);
         let lock_limits = client::Limits {
             ops,
@@ -228,7 +227,7 @@ impl<'m> Mount<'m> {
             retry: Duration::from_millis(1),
             retries: 200,
         };
-        lock_limits.validate().expect("they go together");
+        lock_limits.validate().expect("the limits are consistent");
         let limits = fs::Limits { inodes: 4096, handles: 4096 };
         Mount {
             id,
@@ -276,7 +275,7 @@ impl<'m> Mount<'m> {
         (&mut self.fs, cx)
     }
 
-    /// Ends what the open transaction has used and freed; the latter is this.
+    /// Detaches the open transaction's used and freed extents, and returns the freed ones.
     fn cut(&mut self) -> Vec<Extent> {
         let freed = self.blocks.freed.extents().to_vec();
         self.blocks.used.cut();
@@ -285,15 +284,14 @@ impl<'m> Mount<'m> {
         freed
     }
 
-    /// The requests at work.
+    /// The requests in progress.
     pub fn running(&self) -> impl Iterator<Item = &Running> {
         self.tasks.iter().flatten()
     }
 }
 
 impl<'m> World<'m> {
-    /// A world whose disk holds these items. With an odd seed, an idle lock goes back as soon as
-    /// there is another one.
+    /// A world whose disk holds these items. With an odd seed, a mount keeps only one idle lock.
     #[must_use]
     pub fn new(
         memory: &'m mut [MaybeUninit<u8>],
@@ -309,14 +307,14 @@ impl<'m> World<'m> {
         let idle = if seed.is_multiple_of(2) { 6 } else { 1 };
         let mounts = (1..=mounts as u64).map(|id| {
             let mut mount = Mount::carve(&mut arena, ClientId(id), idle);
-            mount.locks.handle_greeting(TERM, false).expect("the first");
+            mount.locks.handle_greeting(TERM, false).expect("the first greeting succeeds");
             mount.locks.handle_lease(now, Instant(u64::MAX));
             mount.seq = Seq(id * 300);
             mount
         });
         let mounts: Vec<_> = mounts.collect();
         for mount in &mounts {
-            server.handle_greeting(mount.id).expect("there is room");
+            server.handle_greeting(mount.id).expect("the server has a free client slot");
         }
         World {
             rng: Rng::new(seed),
@@ -364,13 +362,13 @@ impl<'m> World<'m> {
         Some(id)
     }
 
-    /// Whether nothing is at work.
+    /// Whether no request is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.mounts.iter().all(|mount| mount.tasks.iter().all(Option::is_none))
     }
 
-    /// Whether all that is at work waits for somebody outside.
+    /// Whether every request in progress waits for the external front end.
     #[must_use]
     pub fn is_parked(&self) -> bool {
         self.mounts.iter().all(|mount| mount.running().all(|running| running.parked))
@@ -383,7 +381,7 @@ impl<'m> World<'m> {
         Some(running)
     }
 
-    /// Somebody outside has moved data, or written zeros.
+    /// Reports that the front end has completed a transfer or zeroing.
     pub fn transferred(&mut self, mount: usize, id: u64, ok: bool) {
         if let Some(running) = self.unpark(mount, id) {
             running.task.transferred(ok);
@@ -397,7 +395,7 @@ impl<'m> World<'m> {
         }
     }
 
-    /// Ends a request where it is, if it can end there and nobody outside works for it.
+    /// Interrupts a request, if it is at an interruptible point and not waiting for the front end.
     pub fn interrupt(&mut self, at: usize, id: u64) -> Option<Ended> {
         let (slot, result) =
             self.mounts[at].tasks.iter().enumerate().find_map(|(slot, task)| {
@@ -412,13 +410,13 @@ impl<'m> World<'m> {
         Some(Ended { running, result, deleted: false })
     }
 
-    /// Inodes that have no name and wait to be deleted.
+    /// Number of orphans that await deletion.
     #[must_use]
     pub fn orphans(&self) -> usize {
         self.orphans.len()
     }
 
-    /// Something happens; maybe a request ends.
+    /// Runs one random step. Returns a request if one completed.
     pub fn step(&mut self) -> Option<(usize, Ended)> {
         self.now = self.now.plus(Duration::from_micros(self.rng.below(700)));
         let mount = self.rng.below(self.mounts.len() as u64) as usize;
@@ -448,7 +446,7 @@ impl<'m> World<'m> {
         }
         if let Some(message) = mount.up.pop_front() {
             let reply = self.server.handle_message(self.now, mount.id, &message);
-            let reply = reply.expect("it keeps to the protocol");
+            let reply = reply.expect("the peer follows the protocol");
             mount.down.extend(reply);
         }
         let _ = self.server.step(self.now, 4);
@@ -457,9 +455,9 @@ impl<'m> World<'m> {
         }
         if let Some(message) = mount.down.pop_front() {
             let reply = mount.locks.handle_message(self.now, TERM, &message);
-            match reply.expect("it keeps to the protocol") {
+            match reply.expect("the peer follows the protocol") {
                 client::Reply::Nothing => {}
-                client::Reply::Batch(_) => panic!("nobody recovers"),
+                client::Reply::Batch(_) => panic!("no recovery is expected"),
             }
         }
         while let Some(action) = mount.locks.poll_action() {
@@ -469,7 +467,7 @@ impl<'m> World<'m> {
             }
         }
         while let Some((op, result)) = mount.locks.poll_ready() {
-            result.expect("there is room for all locks");
+            result.expect("the lock table has capacity");
             if let Some(running) = &mut mount.tasks[op.0 as usize] {
                 running.wait = None;
             }
@@ -588,7 +586,7 @@ impl<'m> World<'m> {
         self.counts.runs += 1;
         let mut step = self.run_task(at, slot, &mut running);
         if let Step::Wait(Wait::Space(_)) = step {
-            // Others may have them before it does.
+            // Report that space is available, although another task may take it first.
             running.task.tell_space(true);
             step = self.run_task(at, slot, &mut running);
         }
@@ -621,7 +619,7 @@ impl<'m> World<'m> {
             }
             Step::Zero(stretch) => {
                 let Place::Blocks(block) = stretch.place else { panic!("nothing to zero") };
-                let bytes = self.device.get_mut(&block.0).expect("it was written");
+                let bytes = self.device.get_mut(&block.0).expect("the block was written");
                 let from = stretch.at as usize % BLOCK;
                 bytes[from..from + stretch.len as usize].fill(0);
                 running.task.transferred(true);
@@ -714,30 +712,30 @@ impl<'m> World<'m> {
                 }
                 6
             }
-            Wait::Space(_) => unreachable!("it was told"),
+            Wait::Space(_) => unreachable!("space waits are resolved in `run`"),
         };
         self.counts.waits[kind] += 1;
     }
 
-    /// Fills a stretch around the missing key, from the disk.
+    /// Fills the cache from the disk for a range around the missing key.
     fn fill(&mut self, at: usize, key: &Key, range: Range) {
         let items = &mut self.mounts[at].items;
         items.note_root(self.root);
         let before = self.disk.range(range.first..=*key).rev().nth(self.rng.below(4) as usize);
         let first = before.map_or(range.first, |(key, _)| *key);
         let range = Range { first, last: range.last };
-        let id = items.fill_begin(&range, key, self.root).expect("there are fills, and no others");
+        let id = items.fill_begin(&range, key, self.root).expect("a fill slot is free");
         let stop = self.rng.within(1..=40);
         let mut count = 0;
         for (found, value) in self.disk.range(range.first..=range.last) {
-            items.fill_item(id, found, value).expect("nothing comes between");
+            items.fill_item(id, found, value).expect("the fill is not invalidated");
             count += u64::from(found >= key);
             if count == stop {
                 items.fill_abort(id);
                 return;
             }
         }
-        items.fill_end(id, &range.last).expect("nothing comes between");
+        items.fill_end(id, &range.last).expect("the fill is not invalidated");
     }
 
     fn transfer(&mut self, transfer: &Transfer, running: &mut Running) {
@@ -783,7 +781,7 @@ impl<'m> World<'m> {
         self.mounts.iter().map(|mount| mount.blocks.available()).sum()
     }
 
-    /// Ends everything: what is dirty becomes durable.
+    /// Commits all dirty items.
     pub fn sync(&mut self) {
         for at in 0..self.mounts.len() {
             while self.mounts[at].items.usage().dirty_items > 0 {
@@ -796,14 +794,14 @@ impl<'m> World<'m> {
     }
 }
 
-/// A key as the cache and the disk have it.
+/// A key in the encoding of the cache and the disk.
 #[must_use]
 pub fn key_bytes(key: key::Key) -> Key {
     let bytes = key::KeyBytes::from(key);
     bytes.as_bytes().try_into().expect("keys are that long")
 }
 
-/// The items of a volume that holds a root directory for everybody, and nothing else.
+/// The items of a volume that holds only a world-writable root directory.
 #[must_use]
 pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
     let inode = Inode {

@@ -1,19 +1,17 @@
-//! Sequences of system calls, drawn from a seed, and what they give.
+//! Random sequences of system calls, and their results.
 //!
 //! # Invariants
 //!
 //! * A sequence is a function of its seed alone.
-//! * Paths never lead through symlinks, nor through names that could be one: following them is the
-//!   kernel's business, not a file system's.
-//!
-//! What this module deliberately doesn't know: what a call should give.
+//! * No path leads through a symlink or a name that could be one, because the kernel follows
+//!   symlinks, not the file system.
 
 use super::User;
 use outrider_core::client::op::{FallocateMode, OpError, RenameMode, Whence, XattrMode};
 use outrider_core::format::item::FileKind;
 use std::collections::BTreeMap;
 
-/// The bits of new files' permissions that every caller refuses to give.
+/// The umask of every caller.
 pub const UMASK: u16 = 0o022;
 
 /// Descriptors that can be open at a time.
@@ -73,20 +71,20 @@ pub struct OpenArg {
     pub read: bool,
     /// For writing.
     pub write: bool,
-    /// It must not exist, and is made with this mode.
+    /// Create the file exclusively, with this mode.
     pub create: Option<u16>,
-    /// Cut to nothing.
+    /// Truncate to size 0.
     pub truncate: bool,
     /// Write at the end.
     pub append: bool,
 }
 
-/// What a call gives.
+/// The result of a successful call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     /// Success.
     Unit,
-    /// So many bytes, or an offset.
+    /// A byte count or an offset.
     Number(u64),
     /// Bytes.
     Bytes(Vec<u8>),
@@ -94,12 +92,12 @@ pub enum Value {
     Stat(Stat),
     /// Names, with types in a directory.
     Names(BTreeMap<Vec<u8>, Option<FileKind>>),
-    /// It wasn't made: it isn't about file systems (opening a pipe, following a symlink, a closed
-    /// slot).
+    /// The call was skipped because it does not exercise the file system: it opens a pipe, follows
+    /// a symlink or uses a closed slot.
     Skipped,
 }
 
-/// How a call ends.
+/// The result of a call.
 pub type Outcome = Result<Value, OpError>;
 
 /// Attributes that all file systems agree about.
@@ -109,7 +107,7 @@ pub struct Stat {
     pub kind: FileKind,
     /// The low 12 bits of the mode.
     pub permissions: u16,
-    /// Names; subdirectories and 2.
+    /// Link count. For a directory, its subdirectories plus 2.
     pub nlink: u64,
     /// Owner.
     pub uid: u32,
@@ -121,12 +119,12 @@ pub struct Stat {
     pub rdev: u64,
 }
 
-/// A file as seen in passing, for seeing what a call has changed.
+/// A file's state in a snapshot, used to detect what a call changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// Attributes.
     pub stat: Stat,
-    /// Something no other file had before.
+    /// A file identity that is never reused.
     pub id: (u64, i64, u32),
     /// When the data changed.
     pub mtime: (i64, u32),
@@ -142,14 +140,14 @@ pub trait Subject {
     /// Makes a call as this user.
     fn run(&mut self, user: &User, step: &Step) -> Outcome;
 
-    /// Looks at every file, as user 0.
+    /// The state of every file, read as root.
     fn snapshot(&mut self) -> Snapshot;
 
-    /// The contents of every regular file, and all extended attributes, as user 0.
+    /// The contents of every regular file and all extended attributes, read as root.
     fn contents(&mut self) -> BTreeMap<String, Vec<Vec<u8>>>;
 }
 
-/// What has become of each file: its attributes, and which times changed since `before`.
+/// Each file's attributes, and whether its mtime and ctime changed since `before`.
 #[must_use]
 pub fn changes(before: &Snapshot, after: &Snapshot) -> BTreeMap<String, (Stat, Option<[bool; 2]>)> {
     let old: BTreeMap<_, _> = before.values().map(|seen| (seen.id, seen)).collect();
@@ -196,25 +194,25 @@ impl Random {
 /// Which users make calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cast {
-    /// User 0 only.
+    /// Root only.
     Root,
-    /// Several.
+    /// Root and two other users.
     Everyone,
 }
 
-/// Which calls about space are made. A file system may say of reserved space that it holds data, so
-/// holes are looked for only where nothing is reserved.
+/// The space-related calls of a script. A file system may report reserved space as data, so scripts
+/// seek holes only if they reserve nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
-    /// Holes are made and looked for.
+    /// Punch holes and seek them.
     Holes,
-    /// Space is reserved.
+    /// Punch holes and reserve space.
     Reserved,
-    /// And made zero, which few file systems can.
+    /// Also zero ranges, which few file systems support.
     ReservedAndZero,
 }
 
-/// A sequence of calls, each with who makes it.
+/// A sequence of calls, each with its caller.
 #[derive(Debug, Clone)]
 pub struct Script {
     random: Random,
@@ -297,7 +295,8 @@ impl Script {
                 Step::Symlink { target, path: self.path(&LINK_NAMES) }
             }
             17..19 => Step::Readlink { path: self.any_path() },
-            // Kernels may forbid others than the owner to link.
+            // With `fs.protected_hardlinks`, the kernel may forbid links by users other than the
+            // owner.
             19..23 if user.is_root() => {
                 let (path, to) = self.two_paths(RenameMode::Replace);
                 Step::Link { path, to }
@@ -408,7 +407,7 @@ impl Script {
     }
 }
 
-/// Endless: the next call, and who makes it.
+/// Yields an endless sequence of callers and calls.
 impl Iterator for Script {
     type Item = (User, Step);
 

@@ -1,4 +1,4 @@
-//! The model against the kernel, call by call.
+//! Compares the model with the kernel, call by call.
 
 use super::script::{Cast, Script, Space, Subject, changes};
 use super::{Model, OpError, User, host, script, walk};
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Says why a test can't be made here; it is counted by whoever reads the output.
+/// Prints why a test cannot run here. The test runner counts these lines.
 fn skipped(needs: &str) {
     println!("skipped: needs {needs}");
 }
@@ -81,14 +81,14 @@ fn compare(place: &Path, seed: u64, cast: Cast, steps: usize, seen: &mut Coverag
         let (kernel_is, model_is) = (kernel.snapshot(), model.snapshot());
         let there = changes(&kernel_was, &kernel_is);
         let here = changes(&model_was, &model_is);
-        assert_eq!(there, here, "after it, kernel and model differ: {at}");
+        assert_eq!(there, here, "kernel and model states differ after: {at}");
         (kernel_was, model_was) = (kernel_is, model_is);
     }
     assert_eq!(kernel.contents(), model.contents(), "seed {seed}");
 }
 
 #[test]
-fn the_model_does_what_the_kernel_does_for_user_0() {
+fn model_matches_kernel_for_root() {
     if !rustix::process::geteuid().is_root() {
         return skipped("root");
     }
@@ -101,7 +101,7 @@ fn the_model_does_what_the_kernel_does_for_user_0() {
 }
 
 #[test]
-fn the_model_does_what_the_kernel_does_for_everyone() {
+fn model_matches_kernel_for_all_users() {
     if !rustix::process::geteuid().is_root() {
         return skipped("root");
     }
@@ -115,7 +115,7 @@ fn the_model_does_what_the_kernel_does_for_everyone() {
 }
 
 #[test]
-fn nothing_is_left_of_what_was_removed() {
+fn removed_inodes_and_closed_handles_do_not_leak() {
     let mut model = walk::Walk::new(0o777);
     let script = Script::new(7, Cast::Everyone, Space::ReservedAndZero);
     for (user, step) in script.take(3000) {

@@ -1,8 +1,8 @@
-//! Calls made to a model: what a kernel does between a call and the operations of a file system, as
-//! far as it shows.
+//! Runs script steps on a model: translates system calls into file system operations, as the VFS
+//! does.
 //!
-//! What this module deliberately doesn't know: permissions; it only says what kernels find out
-//! before they ask (that a symlink isn't opened, that a descriptor isn't for writing).
+//! The file system checks permissions. This module makes only the checks that a kernel makes before
+//! it sends a request, such as whether a descriptor is open for writing.
 
 use super::script::{
     OpenArg, Outcome, Path, SLOTS, Seen, Snapshot, Stat, Step, Subject, TimeArg, UMASK, Value,
@@ -16,7 +16,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
 use std::collections::BTreeMap;
 
-/// Something that executes operations: a model, or what is compared with one.
+/// An executor of operations: a model, or a file system that is compared with one.
 pub trait Executes {
     /// Executes a request.
     ///
@@ -32,10 +32,10 @@ impl Executes for Model {
     }
 }
 
-/// A model, or another file system, used through calls.
+/// A system call interface to a model or another file system.
 #[derive(Debug, Clone)]
 pub struct Walk<F = Model> {
-    /// What executes the operations.
+    /// The executor of the operations.
     pub model: F,
     slots: [Option<Descriptor>; SLOTS],
     clock: i64,
@@ -48,7 +48,7 @@ struct Descriptor {
     how: OpenArg,
 }
 
-/// Enough room for any answer of these scripts.
+/// A buffer size that fits any reply in these scripts.
 const ROOM: usize = 1 << 17;
 
 impl Walk {
@@ -63,7 +63,7 @@ impl<F: Executes> Walk<F> {
     /// The time before the first call.
     pub const START: Time = Time { sec: 1_000_000, nsec: 0 };
 
-    /// Calls made to this file system.
+    /// Wraps this file system.
     pub fn over(model: F) -> Walk<F> {
         Walk { model, slots: [None; SLOTS], clock: Self::START.sec }
     }
@@ -80,7 +80,7 @@ impl<F: Executes> Walk<F> {
         };
         // The inode keeps its name for as long as this call needs it.
         let forgotten = self.ask(user, &Op::Forget { ino: attr.ino, lookups: 1 }, &[]);
-        forgotten.expect("it was looked up");
+        forgotten.expect("the inode was looked up");
         Ok(attr)
     }
 
@@ -269,7 +269,7 @@ impl<F: Executes> Walk<F> {
         Ok(Value::Names(names.collect()))
     }
 
-    /// The entries of an open directory from a position on: what is given may be a part of them.
+    /// All entries of an open directory from position `from`. One READDIR may return only some.
     fn entries(
         &mut self,
         user: &User,
@@ -332,7 +332,7 @@ impl<F: Executes> Walk<F> {
 
     fn put(&mut self, user: &User, slot: usize, descriptor: Descriptor) {
         if let Some(Descriptor { ino, handle, .. }) = self.slots[slot].replace(descriptor) {
-            self.ask(user, &Op::Release { ino, handle }, &[]).expect("it was open");
+            self.ask(user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
         }
     }
 
@@ -395,19 +395,19 @@ impl<F: Executes> Walk<F> {
 
     fn children(&mut self, ino: Ino) -> Vec<(String, Attr)> {
         let user = User::ROOT;
-        let opened = self.ask(&user, &Op::Opendir { ino }, &[]).expect("it is a directory");
+        let opened = self.ask(&user, &Op::Opendir { ino }, &[]).expect("the inode is a directory");
         let Reply::Opened(handle) = opened.reply else { panic!("not open") };
-        let list = self.entries(&user, ino, handle, 2, true).expect("it is open");
-        self.ask(&user, &Op::Releasedir { ino, handle }, &[]).expect("it is open");
+        let list = self.entries(&user, ino, handle, 2, true).expect("the handle is open");
+        self.ask(&user, &Op::Releasedir { ino, handle }, &[]).expect("the handle is open");
         let children: Vec<_> = EntryReader::new(&list)
             .map(|entry| {
                 let name = String::from_utf8_lossy(entry.name).into_owned();
-                (name, entry.attr.expect("attributes were asked for"))
+                (name, entry.attr.expect("readdirplus returns attributes"))
             })
             .collect();
         for (_, attr) in &children {
             let forget = Op::Forget { ino: attr.ino, lookups: 1 };
-            self.ask(&user, &forget, &[]).expect("it was counted");
+            self.ask(&user, &forget, &[]).expect("the lookup was counted");
         }
         children
     }
@@ -435,17 +435,18 @@ impl<F: Executes> Subject for Walk<F> {
             let mut all = Vec::new();
             if seen.stat.kind == FileKind::Regular {
                 let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
-                let opened = self.ask(&user, &Op::Open { ino, how }, &[]).expect("root may");
+                let opened =
+                    self.ask(&user, &Op::Open { ino, how }, &[]).expect("root may open any file");
                 let Reply::Opened(handle) = opened.reply else { panic!("not open") };
                 let read = Op::Read { ino, handle, at: 0, len: seen.stat.size as u32 };
-                all.push(self.ask(&user, &read, &[]).expect("it is open").data);
-                self.ask(&user, &Op::Release { ino, handle }, &[]).expect("it is open");
+                all.push(self.ask(&user, &read, &[]).expect("the handle is open").data);
+                self.ask(&user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
             }
-            let list = self.ask(&user, &Op::Listxattr { ino }, &[]).expect("it exists").data;
+            let list = self.ask(&user, &Op::Listxattr { ino }, &[]).expect("the inode exists").data;
             for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-                let parsed = XattrNameBuf::parse(name).expect("it is listed");
+                let parsed = XattrNameBuf::parse(name).expect("the xattr is listed");
                 let value = self.ask(&user, &Op::Getxattr { ino, name: parsed }, &[]);
-                all.push([name, b"=", &value.expect("it is listed").data].concat());
+                all.push([name, b"=", &value.expect("the xattr is listed").data].concat());
             }
             contents.insert(path, all);
         }

@@ -101,7 +101,7 @@ struct Flying {
     /// The host was fenced before it submitted the request, which therefore never lands.
     is_void: bool,
     /// The resume for which this write is tracked; see [`Disk::watch`].
-    zombie: Option<u64>,
+    tracked_resume: Option<u64>,
     turn: u32,
     /// Delay between landing and completion.
     completion_delay: Duration,
@@ -353,7 +353,7 @@ impl Disk {
             orphan: false,
             held: false,
             is_void: self.fenced.contains(&host),
-            zombie: None,
+            tracked_resume: None,
             turn: 0,
             completion_delay,
             result: Ok(()),
@@ -457,7 +457,7 @@ impl Disk {
         let flying = self.flying.values_mut();
         let mine = flying.filter(|f| f.owner == owner && !f.orphan && !f.landed);
         for flying in mine.filter(|f| matches!(f.command, Command::Write(..))) {
-            flying.zombie = Some(wakeup);
+            flying.tracked_resume = Some(wakeup);
         }
     }
 
@@ -656,7 +656,7 @@ impl Disk {
             return;
         };
         let (host, orphan, held) = (flying.owner.host, flying.orphan, flying.held);
-        let (completion_delay, zombie) = (flying.completion_delay, flying.zombie);
+        let (completion_delay, tracked_resume) = (flying.completion_delay, flying.tracked_resume);
         let command = flying.command.clone();
         let (result, data) = if !orphan && self.dead_paths.contains(&host) {
             (Err(IoError::Device), None)
@@ -664,7 +664,7 @@ impl Disk {
             self.perform(now, id, &command, injector, trace)
         };
         if result.is_ok() {
-            self.zombies.extend(zombie);
+            self.zombies.extend(tracked_resume);
         }
         if (orphan || held) && matches!(command, Command::Write(..)) {
             let fault = if orphan { Fault::DiskLateWrite } else { Fault::DiskHeldWrite };

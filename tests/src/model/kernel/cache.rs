@@ -1,16 +1,13 @@
-//! What the kernel remembers of answers for as long as they hold, and forgets when it is told to.
+//! The kernel's dentry and attribute caches: TTLs and invalidation.
 //!
 //! # Invariants
 //!
-//! * A look that asks nobody is part of the history like one that does: it begins and ends at the
-//!   moment at which it is made.
-//! * Attributes are forgotten when a process here has changed them, and those that were asked for
-//!   before that aren't remembered.
-//! * A name that is moved takes along until when it holds.
-//! * Having names of a directory forgotten takes the directory's lock, as a change there does; and
-//!   it begins when every process has taken the answers that came before.
-//!
-//! What this module deliberately doesn't know: which answers hold, and when they are taken back.
+//! * A cache hit is recorded in the history like a request. It begins and ends at once.
+//! * A local change drops the inode's cached attributes. Replies to requests sent before the change
+//!   are not cached.
+//! * A renamed dentry keeps its expiry time.
+//! * Invalidating a directory's dentries takes its lock exclusively, as a change of names does. It
+//!   begins only after every earlier reply has been applied by its process.
 
 use super::sema::Hold;
 use super::{Kernel, Pid, Stage, State};
@@ -25,60 +22,60 @@ use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// For how much longer than it was told it goes by attributes, if for any time.
+/// The kernel rounds a nonzero attribute TTL up by at most this much.
 const TICKS: Duration = Duration::from_millis(8);
 
 /// A name in a directory.
 pub(super) type Place = (Ino, NameBuf);
 
-/// An answer, as a process has heard it.
+/// The caching information of a reply.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Heard {
     pub(super) valid: Valid,
-    /// How many changes had been made here when it was asked for.
+    /// The value of the local change counter when the request was sent.
     pub(super) asked: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Name {
-    /// None: there is no such name.
+    /// `None` for a negative dentry.
     ino: Option<Ino>,
     until: Instant,
 }
 
-/// A recall that is being carried out.
+/// An invalidation in progress.
 #[derive(Debug)]
 struct Forgetting {
     recall: Recall,
-    /// Requests whose answers have come and are not taken.
-    unheard: Vec<u64>,
-    /// Directories of which names are to be forgotten.
+    /// Requests whose replies have arrived but have not been applied.
+    unapplied: Vec<u64>,
+    /// Directories whose dentries remain to be invalidated.
     dirs: Vec<Ino>,
-    /// The place in the line for the lock of the last of them.
+    /// The ticket for the lock of the last directory in `dirs`.
     ticket: Option<u64>,
 }
 
-/// The memory.
+/// The cached dentries and attributes.
 #[derive(Debug, Default)]
-pub(super) struct Beliefs {
+pub(super) struct KernelCache {
     now: Instant,
     names: BTreeMap<Place, Name>,
     attributes: BTreeMap<Ino, (Attr, Instant)>,
-    /// Changes that were made here, and the last of each inode.
+    /// The local change counter, and its value at each inode's last change.
     changes: u64,
     changed: BTreeMap<Ino, u64>,
-    forgetting: Vec<Forgetting>,
-    /// What each process has heard last.
-    heard: BTreeMap<Pid, Heard>,
+    invalidations: Vec<Forgetting>,
+    /// The last reply that each process received.
+    last_reply: BTreeMap<Pid, Heard>,
 }
 
-impl Beliefs {
+impl KernelCache {
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
 
-    pub(super) fn hear(&mut self, pid: Pid, heard: Heard) {
-        self.heard.insert(pid, heard);
+    pub(super) fn hear(&mut self, pid: Pid, info: Heard) {
+        self.last_reply.insert(pid, info);
     }
 
     fn change(&mut self, ino: Ino) {
@@ -98,44 +95,45 @@ impl Beliefs {
     }
 
     pub(super) fn is_forgetting(&self) -> bool {
-        !self.forgetting.is_empty()
+        !self.invalidations.is_empty()
     }
 }
 
 impl State {
-    /// What is known of a name without asking.
+    /// The cached result of a lookup, if it is valid.
     fn believed(&self, place: &Place) -> Option<Option<Attr>> {
-        let name = self.beliefs.names.get(place).filter(|name| name.until > self.beliefs.now)?;
+        let name = self.cache.names.get(place).filter(|name| name.until > self.cache.now)?;
         if self.names.get(place).copied() != name.ino {
             return None;
         }
         match name.ino {
-            Some(ino) => self.beliefs.attributes(ino).map(Some),
+            Some(ino) => self.cache.attributes(ino).map(Some),
             None => Some(None),
         }
     }
 
-    /// Remembers what a process has heard of a name, as long as it holds.
+    /// Caches the result of a process's lookup for the TTL of its reply.
     pub(super) fn believe_name(&mut self, pid: Pid, place: &Place, attr: Option<&Attr>) {
-        let Heard { valid, .. } = self.beliefs.heard.get(&pid).copied().unwrap_or_default();
-        let until = self.beliefs.now.plus(valid.names);
+        let Heard { valid, .. } = self.cache.last_reply.get(&pid).copied().unwrap_or_default();
+        let until = self.cache.now.plus(valid.names);
         let name = Name { ino: attr.map(|attr| attr.ino), until };
-        self.beliefs.names.insert(place.clone(), name);
+        self.cache.names.insert(place.clone(), name);
         attr.into_iter().for_each(|attr| self.believe_attributes(pid, attr));
     }
 
     pub(super) fn believe_attributes(&mut self, pid: Pid, attr: &Attr) {
-        let beliefs = &mut self.beliefs;
-        let Heard { valid, asked } = beliefs.heard.get(&pid).copied().unwrap_or_default();
-        beliefs.attributes.remove(&attr.ino);
-        if beliefs.changed.get(&attr.ino).is_none_or(|change| *change <= asked) {
+        let cache = &mut self.cache;
+        let Heard { valid, asked } = cache.last_reply.get(&pid).copied().unwrap_or_default();
+        cache.attributes.remove(&attr.ino);
+        if cache.changed.get(&attr.ino).is_none_or(|change| *change <= asked) {
             let holds = valid.of(attr);
             let ticks = if holds.is_zero() { Duration::ZERO } else { TICKS };
-            beliefs.attributes.insert(attr.ino, (*attr, beliefs.now.plus(holds + ticks)));
+            cache.attributes.insert(attr.ino, (*attr, cache.now.plus(holds + ticks)));
         }
     }
 
-    /// A request has changed names. The process that has asked for it takes note of that later.
+    /// Updates cached dentries after a request changed names. The calling process caches the reply
+    /// later.
     fn change_names(&mut self, op: &Op) {
         match op {
             Op::Create { dir, name, .. }
@@ -144,7 +142,7 @@ impl State {
             | Op::Symlink { dir, name }
             | Op::Link { dir, name, .. }
             | Op::Unlink { dir, name }
-            | Op::Rmdir { dir, name } => drop(self.beliefs.names.remove(&(*dir, name.clone()))),
+            | Op::Rmdir { dir, name } => drop(self.cache.names.remove(&(*dir, name.clone()))),
             Op::Rename { dir, name, to_dir, to_name, mode } => {
                 let (from, to) = ((*dir, name.clone()), (*to_dir, to_name.clone()));
                 self.move_belief(&from, &to, *mode == RenameMode::Exchange);
@@ -153,15 +151,15 @@ impl State {
         }
     }
 
-    /// A name has been moved; or two have been exchanged.
+    /// Moves a cached dentry, or exchanges two.
     fn move_belief(&mut self, from: &Place, to: &Place, exchange: bool) {
-        let names = &mut self.beliefs.names;
+        let names = &mut self.cache.names;
         let (moved, other) = (names.remove(from), names.remove(to));
         names.extend(moved.map(|name| (to.clone(), name)));
         names.extend(other.filter(|_| exchange).map(|name| (from.clone(), name)));
     }
 
-    /// A request has been carried out: whose attributes it may have changed.
+    /// Drops the cached attributes and dentries that a completed request may have changed.
     pub(super) fn note_changes(&mut self, op: &Op, result: &Result<Done, OpError>) {
         let child = |dir: &Ino, name: &NameBuf| self.names.get(&(*dir, name.clone())).copied();
         let changed = match op {
@@ -191,40 +189,40 @@ impl State {
             }
             _ => [None; 4],
         };
-        changed.into_iter().flatten().for_each(|ino| self.beliefs.change(ino));
+        changed.into_iter().flatten().for_each(|ino| self.cache.change(ino));
         if result.is_ok() {
             self.change_names(op);
         }
     }
 
-    /// Goes on with what is to be forgotten.
+    /// Advances the pending invalidations.
     pub(super) fn forget(&mut self, platform: &mut Platform, now: Instant) {
         while let Some(recall) = platform.recalls.pop_front() {
-            let is_heard = |stage: &Stage| !matches!(stage, Stage::Answered(_));
-            let unheard = self.requests.iter().filter(|(_, request)| !is_heard(&request.stage));
-            let unheard = unheard.map(|(id, _)| *id).collect();
-            self.beliefs.forgetting.push(Forgetting {
+            let is_applied = |stage: &Stage| !matches!(stage, Stage::Answered(_));
+            let unapplied = self.requests.iter().filter(|(_, request)| !is_applied(&request.stage));
+            let unapplied = unapplied.map(|(id, _)| *id).collect();
+            self.cache.invalidations.push(Forgetting {
                 recall,
-                unheard,
+                unapplied,
                 dirs: Vec::new(),
                 ticket: None,
             });
         }
-        for mut forgetting in std::mem::take(&mut self.beliefs.forgetting) {
-            if self.is_forgotten(&mut forgetting) {
-                platform.mount.forgotten(now, &forgetting.recall);
+        for mut pending in std::mem::take(&mut self.cache.invalidations) {
+            if self.is_forgotten(&mut pending) {
+                platform.mount.forgotten(now, &pending.recall);
                 continue;
             }
-            if forgetting.recall.names && forgetting.unheard.is_empty() {
-                platform.mount.heard(now, &forgetting.recall);
+            if pending.recall.names && pending.unapplied.is_empty() {
+                platform.mount.heard(now, &pending.recall);
             }
-            self.beliefs.forgetting.push(forgetting);
+            self.cache.invalidations.push(pending);
         }
     }
 
-    /// No notification reaches the kernel any more.
+    /// Cancels all invalidations, because the connection was aborted.
     pub(super) fn end_forgetting(&mut self) {
-        for Forgetting { dirs, ticket, .. } in std::mem::take(&mut self.beliefs.forgetting) {
+        for Forgetting { dirs, ticket, .. } in std::mem::take(&mut self.cache.invalidations) {
             if let (Some(dir), Some(ticket)) = (dirs.last(), ticket) {
                 self.inode(*dir).sema.give_up(ticket);
             }
@@ -232,7 +230,7 @@ impl State {
     }
 
     fn dirs_under(&self, lock: &LockName) -> Vec<Ino> {
-        let mut dirs: Vec<Ino> = self.beliefs.names.keys().map(|(dir, _)| *dir).collect();
+        let mut dirs: Vec<Ino> = self.cache.names.keys().map(|(dir, _)| *dir).collect();
         dirs.dedup();
         dirs.retain(|dir| LockName::inode(*dir) == *lock && (*dir == ROOT || self.knows(*dir)));
         dirs
@@ -242,44 +240,45 @@ impl State {
         self.inodes.contains_key(&ino)
     }
 
-    /// Has forgotten what can be without waiting; says whether that is all.
-    fn is_forgotten(&mut self, forgetting: &mut Forgetting) -> bool {
-        forgetting.unheard.retain(|id| self.requests.contains_key(id));
-        if !forgetting.unheard.is_empty() {
+    /// Invalidates as much as possible without blocking. Returns whether the invalidation is
+    /// complete.
+    fn is_forgotten(&mut self, pending: &mut Forgetting) -> bool {
+        pending.unapplied.retain(|id| self.requests.contains_key(id));
+        if !pending.unapplied.is_empty() {
             return false;
         }
-        if forgetting.ticket.is_none() && forgetting.recall.names {
-            forgetting.dirs = self.dirs_under(&forgetting.recall.name);
+        if pending.ticket.is_none() && pending.recall.names {
+            pending.dirs = self.dirs_under(&pending.recall.name);
         }
-        while let Some(dir) = forgetting.dirs.last().copied() {
-            let ticket = forgetting.ticket.unwrap_or_else(|| {
+        while let Some(dir) = pending.dirs.last().copied() {
+            let ticket = pending.ticket.unwrap_or_else(|| {
                 self.ids += 1;
                 let ticket = self.ids;
                 self.inode(dir).sema.wait(ticket, Hold::Exclusive);
                 ticket
             });
-            forgetting.ticket = Some(ticket);
+            pending.ticket = Some(ticket);
             if !self.inode(dir).sema.enter(ticket) {
                 return false;
             }
-            self.beliefs.names.retain(|(at, _), _| *at != dir);
+            self.cache.names.retain(|(at, _), _| *at != dir);
             self.inode(dir).sema.leave(Hold::Exclusive);
             self.moves.note();
-            forgetting.ticket = None;
-            forgetting.dirs.pop();
+            pending.ticket = None;
+            pending.dirs.pop();
         }
-        self.beliefs.attributes.retain(|ino, _| LockName::inode(*ino) != forgetting.recall.name);
+        self.cache.attributes.retain(|ino, _| LockName::inode(*ino) != pending.recall.name);
         true
     }
 }
 
 impl Kernel {
-    /// Its clock has come to this time.
+    /// Sets the kernel's clock.
     pub fn set_clock(&self, now: Instant) {
-        self.0.borrow_mut().beliefs.now = now;
+        self.0.borrow_mut().cache.now = now;
     }
 
-    /// A look that asks nobody, if what is known of the name still holds.
+    /// Serves a lookup from the cache, if the dentry and the attributes are valid.
     pub(super) fn look(&self, round: Option<u32>, place: &Place) -> Option<Option<Attr>> {
         let found = self.0.borrow().believed(place)?;
         let result = found.map(|attr| Reply::Entry(attr).into()).ok_or(OpError::NotFound);
@@ -289,9 +288,9 @@ impl Kernel {
         Some(found)
     }
 
-    /// The same for attributes.
+    /// Serves a getattr from the cache, if the attributes are valid.
     pub(super) fn look_at(&self, round: Option<u32>, ino: Ino) -> Option<Attr> {
-        let attr = self.0.borrow().beliefs.attributes(ino)?;
+        let attr = self.0.borrow().cache.attributes(ino)?;
         self.note_look(round, &Op::Getattr { ino }, &Ok(Reply::Attr(attr).into()));
         Some(attr)
     }
@@ -301,7 +300,8 @@ impl Kernel {
         state.counts.believed += 1;
         let mut history = state.history.borrow_mut();
         let now = history.time();
-        let ticket = round.and_then(|round| history.begin(round, state.life, op, &[], now, None));
+        let ticket =
+            round.and_then(|round| history.begin(round, state.instance, op, &[], now, None));
         ticket.into_iter().for_each(|ticket| history.end(ticket, Some(result)));
     }
 }

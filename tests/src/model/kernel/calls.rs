@@ -1,15 +1,14 @@
-//! System calls: which locks each takes, and which requests it makes of the mount.
+//! System calls: the locks that each takes and the requests that it sends.
 //!
 //! # Invariants
 //!
-//! * Locks are taken in Linux's order: that of renames between directories; directories, the upper
-//!   one first; then what is named in them: directories, then files, by number.
-//! * A name that is known is asked for again before it is believed, and its inode is used only if
-//!   the answer is the same.
-//! * A path that leads to an inode that has gone is walked once more, from the start, and no
-//!   cached name is used for that.
-//! * Permissions are checked where Linux checks them. The file that a CREATE
-//!   returns counts as new, and is not checked.
+//! * Locks are taken in Linux's order: the cross-directory rename lock; parent directories,
+//!   ancestor first; then their children, directories before files, by inode number.
+//! * An expired dentry is revalidated before use, and its inode is used only if the reply names the
+//!   same inode.
+//! * After ESTALE, the path is walked once more from the root, revalidating every dentry.
+//! * Permissions are checked where Linux checks them. The file that a CREATE returns counts as new,
+//!   and is not checked.
 //!
 //! Symlinks inside a path are not followed.
 
@@ -26,7 +25,7 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
 
-/// A path: names from the root on.
+/// A path: its components from the root.
 pub type Path = Vec<NameBuf>;
 
 type Result<T> = std::result::Result<T, Failure>;
@@ -58,7 +57,7 @@ pub struct Process {
     kernel: Kernel,
     pid: Pid,
     user: User,
-    /// The mode of what it creates, if not the usual one.
+    /// The mode of new files and directories, if not the default.
     mode: Option<u16>,
 }
 
@@ -129,7 +128,7 @@ impl Process {
         self.kernel.signal(self.pid, signal);
     }
 
-    /// What its next calls are part of. A signal that it handles is handled now.
+    /// Sets the round of its next calls, and clears a pending non-fatal signal.
     pub fn play(&self, round: Option<u32>) {
         let mut state = self.kernel.0.borrow_mut();
         let process = state.processes.entry(self.pid).or_default();
@@ -137,7 +136,7 @@ impl Process {
         process.signal.take_if(|signal| *signal == Signal::Handled);
     }
 
-    /// Whether it was killed, or its mount has ended: it has no more to do than to exit.
+    /// Whether the process was killed or its connection aborted, so that it should exit.
     #[must_use]
     pub fn is_over(&self) -> bool {
         let state = self.kernel.0.borrow();
@@ -161,7 +160,7 @@ impl Process {
 
     fn send(&self, op: Op, data: Vec<u8>) -> Result<u64> {
         let round = self.round();
-        // What is above a round's directory isn't part of the round.
+        // Operations in the root directory are not part of any round.
         let above = matches!(&op, Op::Lookup { dir: ROOT, .. } | Op::Mkdir { dir: ROOT, .. });
         let round = round.filter(|_| !above);
         self.kernel.send((Some(self.pid), &self.user), round, op, data).ok_or(Failure::NotConnected)
@@ -180,7 +179,7 @@ impl Process {
         self.kernel.lock(Some(pin.ino), hold).await
     }
 
-    /// Finds a name in a directory, whose lock is held already, or not.
+    /// Looks up a name. `locked` is true if the caller holds the directory's lock.
     async fn lookup(&self, dir: &Pin, name: &NameBuf, locked: bool) -> Result<Option<(Pin, Attr)>> {
         let key = (dir.ino, name.clone());
         let op = Op::Lookup { dir: dir.ino, name: name.clone() };
@@ -198,7 +197,7 @@ impl Process {
                     self.kernel.0.borrow_mut().believe_name(self.pid, &key, Some(&attr));
                     return Ok(Some((pin, attr)));
                 }
-                // Only if it is still that inode which has the name.
+                // Drop the dentry only if it still refers to that inode.
                 let mut state = self.kernel.0.borrow_mut();
                 if state.names.get(&key) == Some(&ino) {
                     state.drop_name(dir.ino, name);
@@ -231,7 +230,7 @@ impl Process {
         }
     }
 
-    /// Asks whether a name is still this inode's.
+    /// Revalidates a dentry with a LOOKUP.
     async fn revalidate(&self, pin: &Pin, op: Op) -> Result<Option<Attr>> {
         match self.ask(op).await {
             Ok(done) => {
@@ -253,7 +252,7 @@ impl Process {
         }
     }
 
-    /// An answer says that the name is this inode's, and has counted a lookup.
+    /// Instantiates a dentry from a reply, and counts the lookup.
     fn learn(&self, dir: &Pin, name: &NameBuf, attr: &Attr) -> Result<(Pin, Attr)> {
         let mut state = self.kernel.0.borrow_mut();
         state.count_lookup(attr);
@@ -333,7 +332,7 @@ impl Process {
         self.learn(&dir, name, &entry(&done)).map(|(_, attr)| attr)
     }
 
-    /// Gives an inode another name.
+    /// Creates a hard link.
     pub async fn link(&self, path: &Path, to: &Path) -> Result<()> {
         self.retried(async || {
             let (pin, kind) = self.walk(path).await?;
@@ -354,7 +353,7 @@ impl Process {
         .await
     }
 
-    /// Opens a file, and makes it first if asked to.
+    /// Opens a file, creating it if `flags.create`.
     pub async fn open(&self, path: &Path, flags: OpenFlags) -> Result<File> {
         self.retried(async || {
             let (dir, name) = self.parent(path).await?;
@@ -410,7 +409,7 @@ impl Process {
         Ok(File { pin, handle, append: flags.append })
     }
 
-    /// Closes a file. It is closed also if that fails.
+    /// Closes a file. It is closed even if the flush fails.
     pub async fn close(&self, file: File) -> Result<()> {
         let (ino, handle) = (file.pin.ino, file.handle);
         drop(self.lock(&file.pin, Hold::Exclusive).await);
@@ -419,14 +418,14 @@ impl Process {
         flushed.map(|_| ())
     }
 
-    /// Asks for what nobody waits for.
+    /// Sends a background request, for which no process waits.
     fn release(&self, op: Op) {
         let round = self.kernel.0.borrow().processes.get(&self.pid).and_then(|at| at.round);
-        // Without a connection there is nothing to be closed any more.
+        // Without a connection, there is nothing to release.
         let _ = self.kernel.send((None, &User::ROOT), round, op, Vec::new());
     }
 
-    /// Reads; each piece by a request of its own, all at once.
+    /// Reads, with concurrent requests of at most [`IO_BYTES`] each.
     pub async fn read(&self, file: &File, at: u64, len: u32) -> Result<Vec<u8>> {
         let (ino, handle) = (file.pin.ino, file.handle);
         let mut pieces = Vec::new();
@@ -459,9 +458,8 @@ impl Process {
         }
     }
 
-    /// Writes, a piece after the other, under the file's lock. Where a piece of an append goes is
-    /// the mount's to say: the kernel sends an offset along, from the size that it remembers, and
-    /// the front-end takes no notice of it.
+    /// Writes with sequential requests, under the file's lock. The mount chooses the offset of an
+    /// append: the front end ignores the offset that the kernel derives from its cached size.
     pub async fn write(&self, file: &File, at: u64, data: &[u8]) -> Result<usize> {
         let (ino, handle) = (file.pin.ino, file.handle);
         let _held = self.lock(&file.pin, Hold::Exclusive).await;
@@ -497,7 +495,7 @@ impl Process {
         self.ask(Op::Fsync { ino, handle, data_only: false }).await.map(|_| ())
     }
 
-    /// Gives an open file another size.
+    /// Truncates or extends an open file.
     pub async fn ftruncate(&self, file: &File, size: u64) -> Result<()> {
         let _held = self.lock(&file.pin, Hold::Exclusive).await;
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
@@ -505,7 +503,7 @@ impl Process {
         self.ask(op).await.map(|_| ())
     }
 
-    /// Reserves space in an open file, or makes a hole or zeros there.
+    /// Preallocates, punches or zeroes a range of an open file.
     pub async fn fallocate(
         &self,
         file: &File,
@@ -559,7 +557,7 @@ impl Process {
         .await
     }
 
-    /// Asks for extended attributes, or changes them: only that takes the inode's lock.
+    /// Reads or changes extended attributes. Only a change takes the inode's lock.
     pub async fn xattr(&self, path: &Path, op: impl Fn(Ino) -> Op, value: &[u8]) -> Result<()> {
         self.retried(async || {
             let (pin, _) = self.walk(path).await?;
@@ -587,7 +585,7 @@ impl Process {
         .await
     }
 
-    /// Removes a name: of a directory, or of something else.
+    /// Removes a name: rmdir if `directory`, otherwise unlink.
     pub async fn remove(&self, path: &Path, directory: bool) -> Result<()> {
         self.retried(async || {
             let (dir, name) = self.parent(path).await?;
@@ -614,7 +612,7 @@ impl Process {
         .await
     }
 
-    /// Moves a name.
+    /// Renames.
     pub async fn rename(&self, path: &Path, to: &Path, mode: RenameMode) -> Result<()> {
         self.retried(async || {
             let (dir, name) = self.parent(path).await?;
@@ -695,7 +693,7 @@ impl Process {
         }
     }
 
-    /// Locks both directories of a rename, and for two different ones keeps other such renames out.
+    /// Locks both directories of a rename, after the rename lock if they differ.
     async fn lock_directories(&self, dir: &Pin, to_dir: &Pin) -> Vec<Held> {
         if dir.ino == to_dir.ino {
             return vec![self.lock(dir, Hold::Exclusive).await];
@@ -737,12 +735,12 @@ impl Process {
             from = last.next;
             for listed in EntryReader::new(&list).filter(|at| !matches!(at.name, b"." | b"..")) {
                 count += 1;
-                let name = NameBuf::parse(listed.name).expect("names are names");
-                let attr = listed.attr.expect("attributes were asked for");
+                let name = NameBuf::parse(listed.name).expect("listed names are valid");
+                let attr = listed.attr.expect("readdirplus returns attributes");
                 if self.kernel.0.borrow().in_lookup.contains(&(dir.ino, name.clone())) {
                     self.kernel.0.borrow_mut().forgets.push_back((attr.ino, 1));
                 } else {
-                    // One that was moved meanwhile isn't remembered.
+                    // An entry that has moved meanwhile is not cached.
                     let _ = self.learn(dir, &name, &attr);
                 }
             }
@@ -754,9 +752,8 @@ fn how(flags: OpenFlags) -> OpenHow {
     OpenHow { access: OpenAccess::ReadWrite, truncate: flags.truncate, clear_setid: false }
 }
 
-/// What a rename locks below the two directories, in this order: directories first, as whoever
-/// makes a link to a file has the lock of a directory and wants that of the file. A directory that
-/// stays in the one where it is isn't locked.
+/// The child inodes that a rename locks, in order. Directories come first, because link(2) holds a
+/// directory's lock while it waits for a file's. A directory that keeps its parent is not locked.
 fn rename_locks(
     across: bool,
     mode: RenameMode,

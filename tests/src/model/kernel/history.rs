@@ -1,20 +1,18 @@
-//! What was asked of mounts and answered, in rounds: each is played in a directory of its own, by
-//! processes on all mounts, and checked when it is over.
+//! The history of requests and replies, divided into rounds. Processes on all mounts run each round
+//! in its own directory, and the round is checked for linearizability when it ends.
 //!
 //! # Invariants
 //!
-//! * Moments are counted, not timed: an operation begins before it is handed to a mount, and ends
-//!   when its answer is taken. So the span that is remembered is never shorter than it was.
-//! * With a mount that dies, changes may go that were answered and not durable. Others can't see
-//!   that before the mount's lease is over, so a round is checked up to the last moment at which
-//!   each mount that played in it is known to have had its lease. What was answered later counts as
+//! * Time is logical. An operation begins before it is passed to a mount and ends when its reply is
+//!   collected, so the recorded interval contains the real one.
+//! * A mount that dies can lose acknowledged changes that were not durable. Other mounts cannot
+//!   observe that before its lease expires. A round is therefore checked only up to the last time
+//!   at which every participating mount is known to have had its lease. Later results count as
 //!   unknown.
-//! * So a round that is over is checked when all who played in it are known to have had their lease
-//!   at its end, or have left, or as soon as one of them has died. One that was asleep meanwhile
-//!   may not know yet that it has. One whose clock stood still may even answer without
-//!   its lease: its answers say nothing until it has asked for the lease anew.
-//!
-//! What this module deliberately doesn't know: how an order is looked for.
+//! * A finished round is checked once every participant has unmounted or is known to have had its
+//!   lease at the round's end, or as soon as one has died. A paused mount may not know yet that it
+//!   was evicted. A mount whose clock stopped may even reply without a lease, so its replies prove
+//!   nothing until it has renewed the lease.
 
 use super::linearizability::{Operation, Outcome, Verdict, check, is_compared};
 use crate::model::{Done, User};
@@ -31,16 +29,16 @@ const ROUND_OPERATIONS: usize = 160;
 /// The permissions of a round's directory that only root uses.
 pub const DIR_PERMISSIONS: u16 = 0o755;
 
-/// A mount from its start to its end.
+/// Identifies one mount, from mounting to unmount or crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Life {
-    /// Where.
+    /// Its host.
     pub host: HostId,
     /// Which of the host's mounts.
     pub number: u32,
 }
 
-/// An operation under way.
+/// Identifies an operation in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
     round: u32,
@@ -52,25 +50,25 @@ struct Round {
     dir: Option<(Ino, Time)>,
     being_made: bool,
     operations: Vec<Operation>,
-    under_way: usize,
-    /// Who played and hasn't left.
+    in_flight: usize,
+    /// The participating mounts that have not unmounted.
     lives: BTreeSet<Life>,
     /// When its last operation ended.
     ended: u64,
 }
 
-/// How much was checked.
+/// Statistics of the checked rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checked {
-    /// Rounds that were found right, and in which something was compared.
+    /// Linearizable rounds with at least one compared operation.
     pub rounds: u64,
-    /// Those of them that a mount's death has cut short.
+    /// Those among `rounds` that were truncated by a mount's death.
     pub cut: u64,
-    /// Rounds of which no order was found within the tries.
+    /// Rounds whose search exceeded its limit.
     pub undecided: u64,
-    /// Operations whose answers were compared with the model's, in rounds that were found right.
+    /// Operations compared with the model, in linearizable rounds.
     pub operations: u64,
-    /// Pairs of operations that were under way at the same time.
+    /// Pairs of concurrent operations.
     pub overlaps: u64,
 }
 
@@ -81,24 +79,24 @@ pub struct History {
     clock: i64,
     round: u32,
     rounds: BTreeMap<u32, Round>,
-    /// The last moment at which each mount is known to have had its lease.
-    good: BTreeMap<Life, u64>,
-    /// Nothing happens to mounts any more.
+    /// The last logical time at which each mount is known to have had its lease.
+    lease_valid_at: BTreeMap<Life, u64>,
+    /// No mount will fail any more.
     closed: bool,
     /// The rounds' directories are sticky and writable by all.
     shared: bool,
     checked: Checked,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl History {
-    /// A moment after all others.
+    /// Advances the logical time and returns it.
     pub fn moment(&mut self) -> u64 {
         self.moment += 1;
         self.moment
     }
 
-    /// A time that no other request has.
+    /// A unique timestamp for a request.
     pub fn time(&mut self) -> Time {
         self.clock += 1;
         Time { sec: 2_000_000 + self.clock, nsec: 0 }
@@ -115,66 +113,66 @@ impl History {
         if self.shared { 0o1777 } else { DIR_PERMISSIONS }
     }
 
-    /// The round that is played.
+    /// The current round.
     #[must_use]
     pub fn round(&self) -> u32 {
         self.round
     }
 
-    /// The directory of a round, when it is there.
+    /// The directory of a round, once it has been created.
     #[must_use]
     pub fn dir(&self, round: u32) -> Option<Ino> {
         self.rounds.get(&round).and_then(|round| round.dir).map(|(ino, _)| ino)
     }
 
-    /// Whether the directory of the round is still to be made, by whoever asks first.
+    /// Returns true for the first caller in a round, which must create the round's directory.
     pub fn is_to_be_made(&mut self, round: u32) -> bool {
         let round = self.rounds.entry(round).or_default();
         !std::mem::replace(&mut round.being_made, true)
     }
 
-    /// The directory has been made at this time; or it could not be made, and there is another
-    /// round.
-    pub fn made(&mut self, round: u32, life: Life, dir: Option<(Ino, Time)>) {
+    /// Records the directory's inode and creation time. `None` means that creation failed, which
+    /// ends the round.
+    pub fn made(&mut self, round: u32, instance: Life, dir: Option<(Ino, Time)>) {
         match self.rounds.get_mut(&round).filter(|_| dir.is_some()) {
             Some(at) => {
                 at.dir = dir;
-                at.lives.insert(life);
+                at.lives.insert(instance);
             }
             None => self.end_round(round),
         }
     }
 
-    /// An operation of root begins. Nothing of it is kept if its round is over.
+    /// Begins an operation of root. It is not recorded if its round has already been checked.
     pub fn begin(
         &mut self,
         round: u32,
-        life: Life,
+        instance: Life,
         op: &Op,
         data: &[u8],
         now: Time,
         room: Option<usize>,
     ) -> Option<Ticket> {
         let call = Call { user: User::ROOT, now, op: op.clone(), data: data.to_vec() };
-        self.begin_call(round, life, &call, room)
+        self.begin_call(round, instance, &call, room)
     }
 
-    /// An operation of any user begins.
+    /// Begins an operation of any user.
     pub fn begin_call(
         &mut self,
         round: u32,
-        life: Life,
+        instance: Life,
         call: &Call,
         room: Option<usize>,
     ) -> Option<Ticket> {
         let Call { user, now, op, data } = call.clone();
         let begun = self.moment();
         let at = self.rounds.get_mut(&round)?;
-        at.lives.insert(life);
-        self.checked.overlaps += at.under_way as u64;
-        at.under_way += 1;
+        at.lives.insert(instance);
+        self.checked.overlaps += at.in_flight as u64;
+        at.in_flight += 1;
         at.operations.push(Operation {
-            mount: life,
+            mount: instance,
             user,
             op,
             data,
@@ -191,7 +189,7 @@ impl History {
         Some(ticket)
     }
 
-    /// An operation has ended; how, if that is known.
+    /// Ends an operation, with its result if that is known.
     pub fn end(&mut self, ticket: Ticket, result: Option<&Result<Done, OpError>>) {
         let ended = self.moment();
         let Some(round) = self.rounds.get_mut(&ticket.round) else { return };
@@ -200,7 +198,7 @@ impl History {
         if let Some(result) = result.filter(|result| **result != Err(OpError::Io)) {
             operation.outcome = Outcome::Known(result.clone());
         }
-        round.under_way -= 1;
+        round.in_flight -= 1;
         self.check_if_over(ticket.round);
     }
 
@@ -211,12 +209,14 @@ impl History {
         }
     }
 
-    /// Checks a round, if it is over and nobody who played in it can have died before its end.
+    /// Checks a round if it has finished and no participant can have died before its end.
     fn check_if_over(&mut self, round: u32) {
-        let good = |life: &Life, until| self.good.get(life).is_some_and(|good| *good >= until);
+        let good = |instance: &Life, until| {
+            self.lease_valid_at.get(instance).is_some_and(|good| *good >= until)
+        };
         let over = |at: &Round| {
-            let sure = self.closed || at.lives.iter().all(|life| good(life, at.ended));
-            round < self.round && at.under_way == 0 && sure
+            let sure = self.closed || at.lives.iter().all(|instance| good(instance, at.ended));
+            round < self.round && at.in_flight == 0 && sure
         };
         if self.rounds.get(&round).is_some_and(over) {
             self.judge(round, u64::MAX);
@@ -228,35 +228,36 @@ impl History {
         rounds.into_iter().for_each(|round| self.check_if_over(round));
     }
 
-    /// Ends all rounds: from now on no mount dies.
+    /// Ends all rounds. No mount may die after this.
     pub fn close(&mut self) {
         self.closed = true;
         self.end_round(self.round);
         self.check_all();
     }
 
-    /// This mount had its lease at this moment.
-    pub fn good(&mut self, life: Life, until: u64) {
-        if self.good.insert(life, until) < Some(until) {
+    /// Records that the mount had its lease at logical time `until`.
+    pub fn good(&mut self, instance: Life, until: u64) {
+        if self.lease_valid_at.insert(instance, until) < Some(until) {
             self.check_all();
         }
     }
 
-    /// A mount has made all that it did durable, and ended.
-    pub fn left(&mut self, life: Life) {
+    /// Records a clean unmount, which made all of the mount's changes durable.
+    pub fn left(&mut self, instance: Life) {
         for round in self.rounds.values_mut() {
-            round.lives.remove(&life);
+            round.lives.remove(&instance);
         }
         self.check_all();
     }
 
-    /// A mount has ended, which had its lease at this moment.
-    pub fn died(&mut self, life: Life, good_until: u64) {
-        let played = |(_, round): &(&u32, &Round)| round.lives.contains(&life);
+    /// Records the death of a mount that last had its lease at `good_until`.
+    pub fn died(&mut self, instance: Life, good_until: u64) {
+        let played = |(_, round): &(&u32, &Round)| round.lives.contains(&instance);
         let cut: Vec<u32> = self.rounds.iter().filter(played).map(|(round, _)| *round).collect();
         for round in cut {
-            let others = self.rounds[&round].lives.iter().filter(|other| **other != life);
-            let good = others.map(|other| self.good.get(other).copied().unwrap_or_default());
+            let others = self.rounds[&round].lives.iter().filter(|other| **other != instance);
+            let good =
+                others.map(|other| self.lease_valid_at.get(other).copied().unwrap_or_default());
             let until = good.fold(good_until, u64::min);
             self.judge(round, until);
             if self.round == round {
@@ -265,7 +266,7 @@ impl History {
         }
     }
 
-    /// Checks a round up to this moment, and forgets it.
+    /// Checks a round up to logical time `until`, and discards it.
     fn judge(&mut self, number: u32, until: u64) {
         let Some(mut round) = self.rounds.remove(&number) else { return };
         let Some((dir, made)) = round.dir else { return };
@@ -281,21 +282,21 @@ impl History {
             }
             Verdict::Undecided => self.checked.undecided += 1,
             Verdict::Not(why) => {
-                self.wrong.get_or_insert(format!("round {number} is not linearizable: {why}"));
+                self.violation.get_or_insert(format!("round {number} is not linearizable: {why}"));
             }
         }
     }
 
-    /// How much was checked.
+    /// The statistics.
     #[must_use]
     pub fn checked(&self) -> Checked {
         self.checked
     }
 
-    /// The first thing that was found wrong.
+    /// The first violation.
     #[must_use]
     pub fn wrong(&self) -> Option<&String> {
-        self.wrong.as_ref()
+        self.violation.as_ref()
     }
 }
 
@@ -319,10 +320,10 @@ mod tests {
         history
     }
 
-    /// Somebody asks for a name, and is told this.
-    fn ask(history: &mut History, life: Life, op: &Op, result: &Result<Done, OpError>) -> u64 {
+    /// Records an operation with this result, and returns a later logical time.
+    fn ask(history: &mut History, instance: Life, op: &Op, result: &Result<Done, OpError>) -> u64 {
         let now = history.time();
-        let ticket = history.begin(0, life, op, &[], now, None).unwrap();
+        let ticket = history.begin(0, instance, op, &[], now, None).unwrap();
         history.end(ticket, Some(result));
         history.moment()
     }
@@ -335,24 +336,24 @@ mod tests {
     const REMOVED: Result<Done, OpError> = Ok(Done { reply: Reply::Empty, data: Vec::new() });
 
     #[test]
-    fn a_round_is_judged_when_it_is_over() {
+    fn round_is_checked_when_it_ends() {
         let mut history = begun();
         ask(&mut history, ONE, &rmdir(), &ABSENT);
         history.close();
         assert_eq!((history.checked().rounds, history.round()), (1, 1));
         let mut history = begun();
         ask(&mut history, ONE, &rmdir(), &REMOVED);
-        assert!(history.wrong().is_none(), "it isn't over");
+        assert!(history.wrong().is_none(), "the round has not ended");
         history.close();
-        assert!(history.wrong().is_some(), "nobody had made it");
+        assert!(history.wrong().is_some(), "the directory was never created");
     }
 
     #[test]
-    fn a_round_waits_for_whoever_may_have_died() {
+    fn round_waits_for_lease_of_every_participant() {
         let begun = || {
             let mut history = begun();
             let good = ask(&mut history, ONE, &rmdir(), &ABSENT);
-            // Somebody else sees what it can't have seen, had the first not died.
+            // The second mount sees a result that is valid only if the first has died.
             ask(&mut history, OTHER, &rmdir(), &REMOVED);
             history.end_round(0);
             assert!(history.wrong().is_none() && history.checked().rounds == 0);
@@ -370,14 +371,14 @@ mod tests {
         assert!(history.wrong().is_none());
         let now = history.moment();
         history.good(ONE, now);
-        assert!(history.wrong().is_some(), "it hadn't died");
+        assert!(history.wrong().is_some(), "the first mount did not die");
         let (mut history, _) = begun();
         history.left(ONE);
-        assert!(history.wrong().is_some(), "it had left");
+        assert!(history.wrong().is_some(), "the first mount unmounted cleanly");
     }
 
     #[test]
-    fn what_came_after_the_last_lease_of_a_dead_mount_is_not_judged() {
+    fn results_after_last_lease_of_dead_mount_are_unknown() {
         let mut history = begun();
         let good = ask(&mut history, ONE, &rmdir(), &ABSENT);
         ask(&mut history, OTHER, &rmdir(), &REMOVED);
@@ -390,16 +391,16 @@ mod tests {
         history.good(OTHER, good);
         history.died(ONE, good);
         assert!(history.wrong().is_some());
-        // Another that was asleep may have lost what it answered, as well.
+        // Another mount that was paused may also have lost acknowledged changes.
         let mut history = begun();
         ask(&mut history, OTHER, &rmdir(), &ABSENT);
-        let asleep_since = history.moment();
-        history.good(OTHER, asleep_since);
+        let paused_since = history.moment();
+        history.good(OTHER, paused_since);
         let good = ask(&mut history, OTHER, &rmdir(), &REMOVED);
         history.died(ONE, good);
         assert!(history.wrong().is_none());
         assert_eq!((history.checked().cut, history.checked().rounds), (1, 1));
-        // Who has left has lost nothing.
+        // A clean unmount loses nothing.
         let mut history = begun();
         ask(&mut history, OTHER, &rmdir(), &ABSENT);
         history.left(ONE);
@@ -408,14 +409,14 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_compared_counts() {
+    fn statistics_count_only_compared_operations() {
         let mut history = begun();
         for result in [ABSENT, Err(OpError::Interrupted), Err(OpError::Io)] {
             ask(&mut history, ONE, &rmdir(), &result);
         }
         history.close();
         assert_eq!((history.checked().rounds, history.checked().operations), (1, 1));
-        // Of what came before it nothing is sure.
+        // No result from before the death is certain.
         let mut history = begun();
         ask(&mut history, ONE, &rmdir(), &ABSENT);
         history.died(ONE, 0);

@@ -1,23 +1,21 @@
-//! Whether what several mounts answered can have been answered by one file system, each operation
-//! happening at one moment between being asked and being answered.
+//! Linearizability checker: can a single file system have given the replies of several mounts, with
+//! each operation taking effect at one instant between its request and its reply?
 //!
-//! The search is that of Wing and Gong (1993) with Lowe's memory of what has led nowhere (2017): it
-//! takes operations one after the other, each time one that began before any of those left has
-//! ended, executes it on the [`Model`], and goes on if that gives the same answer. It isn't divided
-//! by objects, because a rename or a link is of several. It needs no help from the core, whose word
-//! on when something happened would have to be checked in turn. What keeps it short is that each
-//! request has a time of its own, which stays in the inode: attributes say who changed them last.
+//! The search is that of Wing and Gong (1993), with Lowe's memoization of dead ends (2017). It
+//! repeatedly picks an operation that began before any remaining one ended, executes it on the
+//! [`Model`], and continues if the result matches. The history is not partitioned by object,
+//! because a rename or a link involves several. The search uses no linearization points from the
+//! core, since those would need checking too. It stays short because each request has a unique
+//! timestamp, so an inode's attributes identify its last change.
 //!
 //! # Invariants
 //!
-//! * An operation whose outcome isn't known happens at one moment after its beginning, or never.
-//! * What fails half-way, or ends early, may leave any part of itself in a file's blocks: each byte
-//!   that is read is the model's, or one that such an operation has put just there.
-//! * A request that changes names or attributes succeeds only at a moment at which its caller may
-//!   make it. Other requests name an inode that the kernel has checked, and run as root.
-//! * What takes too many tries is said to be undecided, never to be right.
-//!
-//! What this module deliberately doesn't know: where operations come from.
+//! * An operation with an unknown outcome takes effect at one instant after its start, or never.
+//! * A failed or short operation may leave any part of its data in a file's blocks. Each byte read
+//!   is either the model's, or one that such an operation wrote at that offset.
+//! * A request that changes names or attributes succeeds only at an instant at which its caller has
+//!   permission. Other requests name an inode that the kernel has checked, and run as root.
+//! * A search that exceeds `TRIES_MAX` is reported as undecided, never as linearizable.
 
 use super::history::Life;
 use crate::model::{Asked, Done, Model, ROOT, User};
@@ -32,63 +30,63 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::rc::Rc;
 
-/// Executions of operations until a history is given up.
+/// Maximum number of operations that one search executes.
 const TRIES_MAX: usize = 100_000;
 
-/// How an operation ended, as far as it matters.
+/// The outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// With this answer.
+    /// It completed with this result.
     Known(Result<Done, OpError>),
-    /// Nobody knows: it was answered with a failure of the machine, or not at all.
+    /// It failed with an I/O error, or never completed.
     Unknown,
 }
 
-/// An operation that somebody has asked for.
+/// A recorded operation.
 #[derive(Debug, Clone)]
 pub struct Operation {
-    /// Where: a machine that mounts again gives out the same handles again.
+    /// Its mount. A later mount on the same host reuses handle numbers.
     pub mount: Life,
     /// The caller.
     pub user: User,
-    /// What.
+    /// The operation.
     pub op: Op,
-    /// What came with it.
+    /// Its payload.
     pub data: Vec<u8>,
-    /// What times became.
+    /// The time for timestamps.
     pub now: Time,
-    /// Room for the answer.
+    /// Size of the reply buffer.
     pub room: Option<usize>,
-    /// When it was asked for.
+    /// Logical time of the request.
     pub begun: u64,
-    /// When it had ended.
+    /// Logical time of the reply.
     pub ended: u64,
-    /// How.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
-/// What a search has found.
+/// The result of a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is such an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none; and where the longest attempt ended.
+    /// No valid order exists. Describes where the longest attempt failed.
     Not(String),
-    /// It took too many tries.
+    /// The search exceeded its limit.
     Undecided,
 }
 
-/// The file system, in one of the states it may be in.
+/// One possible state of the file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct State {
     model: Model,
-    /// The model's numbers of inodes that were told, and the other way round.
+    /// Maps the mounts' inode numbers to the model's. The next field is the inverse.
     inos: BTreeMap<Ino, Ino>,
-    told: BTreeMap<Ino, Ino>,
+    mount_inos: BTreeMap<Ino, Ino>,
     handles: BTreeMap<(Life, Handle), (Ino, Handle)>,
 }
 
-/// One operation has been executed; which are left to be tried instead.
+/// A search node: the state after the `taken` operations, and the candidates for the next one.
 struct Frame {
     state: Rc<State>,
     taken: Vec<bool>,
@@ -96,16 +94,17 @@ struct Frame {
     next: usize,
 }
 
-/// Looks for an order of these operations in a file system that had one directory, made at this
-/// time, with these permissions and nothing in it.
+/// Searches for a valid order of these operations, starting from an empty directory `dir` with
+/// these permissions and creation time `made`.
 #[must_use]
 pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -> Verdict {
     let operations: Vec<&Operation> = operations.iter().filter(|of| matters(of)).collect();
-    let doubts: Vec<Doubt<'_>> = operations.iter().copied().filter_map(Doubt::of).collect();
+    let partials: Vec<PartialWrite<'_>> =
+        operations.iter().copied().filter_map(PartialWrite::of).collect();
     let state = Rc::new(State {
         model: Model::new(permissions, made),
         inos: BTreeMap::from([(dir, ROOT)]),
-        told: BTreeMap::from([(ROOT, dir)]),
+        mount_inos: BTreeMap::from([(ROOT, dir)]),
         handles: BTreeMap::new(),
     });
     let taken = vec![false; operations.len()];
@@ -133,7 +132,7 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
         if tries > TRIES_MAX {
             return Verdict::Undecided;
         }
-        let Some(state) = frame.state.after(operations[at], &doubts) else { continue };
+        let Some(state) = frame.state.after(operations[at], &partials) else { continue };
         let mut taken = frame.taken.clone();
         taken[at] = true;
         if dead.get(&taken).is_some_and(|dead| dead.iter().any(|dead| **dead == state)) {
@@ -145,7 +144,7 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
     Verdict::Not(longest.1)
 }
 
-/// Whether its answer says something, which is compared with the model's.
+/// Whether the operation's result is compared with the model's.
 #[must_use]
 pub fn is_compared(operation: &Operation) -> bool {
     is_known(operation) && matters(operation)
@@ -162,7 +161,7 @@ fn is_short(operation: &Operation) -> bool {
     }
 }
 
-/// Whether it says something, or may have changed something.
+/// Whether the operation observed or may have changed the state.
 fn matters(operation: &Operation) -> bool {
     match &operation.outcome {
         Outcome::Known(Ok(_)) => true,
@@ -173,13 +172,13 @@ fn matters(operation: &Operation) -> bool {
     }
 }
 
-/// Errors of which nothing follows but that nothing has happened.
+/// Whether the error implies only that the operation had no effect.
 fn has_done_nothing(error: OpError) -> bool {
     use OpError as E;
     matches!(error, E::Interrupted | E::NoMemory | E::Again | E::TooManyOpen | E::NoSpace | E::Busy)
 }
 
-/// Whether somebody who would change names was only told to look for the directory again.
+/// Whether a change of names failed with ESTALE only to make the VFS retry the lookup.
 fn is_turned_back(op: &Op, error: OpError) -> bool {
     let changes_names = matches!(
         op,
@@ -235,19 +234,20 @@ fn only_looks(op: &Op) -> bool {
     }
 }
 
-/// What may stand in a file's blocks because of an operation that nobody knows the end of, or that
-/// ended early, whatever became of the file's size and times.
-struct Doubt<'o> {
+/// Bytes that an unknown or short operation may have left in a file's blocks, regardless of its
+/// effect on size and times.
+struct PartialWrite<'o> {
     ino: Ino,
     since: u64,
     at: u64,
     bytes: Cow<'o, [u8]>,
 }
 
-impl<'o> Doubt<'o> {
-    /// What this operation may have left. An append leaves nothing that can be seen: up to the
-    /// file's end nothing changes, and whoever moves that puts zeros or bytes of his own behind it.
-    fn of(operation: &'o Operation) -> Option<Doubt<'o>> {
+impl<'o> PartialWrite<'o> {
+    /// The bytes that this operation may have left. An append leaves nothing visible: it changes
+    /// nothing before EOF, and any operation that extends the file zeroes or overwrites the new
+    /// range.
+    fn of(operation: &'o Operation) -> Option<PartialWrite<'o>> {
         if is_known(operation) && !is_short(operation) {
             return None;
         }
@@ -255,7 +255,7 @@ impl<'o> Doubt<'o> {
             Op::Write { ino, at: WriteAt::Offset(at), .. } => {
                 (*ino, *at, Cow::Borrowed(&operation.data[..]))
             }
-            // What it cuts off within a block is blanked first.
+            // A truncation first zeroes the rest of the new last block.
             Op::Setattr { ino, set: SetAttr { size: Some(size), .. }, .. } => {
                 let rest = size.next_multiple_of(BLOCK_BYTES as u64) - size;
                 (*ino, *size, Cow::Owned(vec![0; rest as usize]))
@@ -269,7 +269,7 @@ impl<'o> Doubt<'o> {
             } => (*ino, *at, Cow::Owned(vec![0; *len as usize])),
             _ => return None,
         };
-        Some(Doubt { ino, since: operation.begun, at, bytes })
+        Some(PartialWrite { ino, since: operation.begun, at, bytes })
     }
 
     /// The byte that it may have left at this offset.
@@ -279,18 +279,25 @@ impl<'o> Doubt<'o> {
     }
 }
 
-/// Whether these bytes can have been read where the model has others.
-fn may_read(operation: &Operation, read: &[u8], expected: &[u8], doubts: &[Doubt<'_>]) -> bool {
+/// Whether `read` is valid although the model returns `expected`.
+fn may_read(
+    operation: &Operation,
+    read: &[u8],
+    expected: &[u8],
+    partials: &[PartialWrite<'_>],
+) -> bool {
     let Op::Read { ino, at, .. } = operation.op else { return read == expected };
-    let concerns = |doubt: &&Doubt<'_>| doubt.ino == ino && doubt.since < operation.ended;
-    let left = |at, byte| doubts.iter().filter(concerns).any(|doubt| doubt.byte(at) == Some(byte));
+    let concerns =
+        |partial: &&PartialWrite<'_>| partial.ino == ino && partial.since < operation.ended;
+    let left =
+        |at, byte| partials.iter().filter(concerns).any(|partial| partial.byte(at) == Some(byte));
     let mut bytes = (at..).zip(read.iter().zip(expected));
     read.len() == expected.len()
         && bytes.all(|(at, (byte, expected))| byte == expected || left(at, *byte))
 }
 
-/// Those that may come next: begun before any of those left has ended. Those that nobody knows
-/// about are tried last.
+/// The operations that can come next: those that began before any remaining one ended. Operations
+/// with unknown outcomes are tried last.
 fn candidates(operations: &[&Operation], taken: &[bool]) -> Vec<usize> {
     let left = || operations.iter().enumerate().filter(|(at, _)| !taken[*at]);
     let known = left().filter(|(_, of)| is_known(of));
@@ -304,7 +311,7 @@ fn candidates(operations: &[&Operation], taken: &[bool]) -> Vec<usize> {
 }
 
 fn describe(operations: &[&Operation], frame: &Frame) -> String {
-    let mut text = String::from("nothing of this can come next:");
+    let mut text = String::from("none of these operations can come next:");
     for at in &frame.candidates {
         let Operation { mount, user, op, begun, ended, outcome, now, .. } = operations[*at];
         let Life { host, number } = mount;
@@ -319,12 +326,12 @@ fn describe(operations: &[&Operation], frame: &Frame) -> String {
         let outcome = match outcome {
             Outcome::Known(Ok(done)) => format!("{:?}, {} bytes", done.reply, done.data.len()),
             Outcome::Known(Err(error)) => format!("{error:?}"),
-            Outcome::Unknown => String::from("nobody knows"),
+            Outcome::Unknown => String::from("unknown"),
         };
         let _ = write!(
             text,
             "\n  {host}, mount {number}, {begun}..{ended} at {}, user {}: {op:?}\n    \
-             gave {outcome}\n    not {expected:?}",
+             got {outcome}\n    expected {expected:?}",
             now.sec, user.uid
         );
     }
@@ -346,8 +353,8 @@ fn is_denial(error: OpError) -> bool {
 }
 
 impl State {
-    /// The state after this operation, if it can have been answered as it was.
-    fn after(&self, operation: &Operation, doubts: &[Doubt<'_>]) -> Option<State> {
+    /// The state after this operation, if its recorded outcome is possible here.
+    fn after(&self, operation: &Operation, partials: &[PartialWrite<'_>]) -> Option<State> {
         if operation.outcome == Outcome::Known(Err(OpError::Stale)) {
             return self.may_be_stale(operation).then(|| self.clone());
         }
@@ -364,13 +371,14 @@ impl State {
             (Outcome::Known(Err(error)), expected) => *expected == Err(*error),
             (Outcome::Known(Ok(_)), Err(_)) => false,
             (Outcome::Known(Ok(done)), Ok(expected)) => {
-                state.fits(operation, done, expected, doubts)
+                state.fits(operation, done, expected, partials)
             }
         };
         fits.then_some(state)
     }
 
-    /// An inode that has no name any more may be gone for who doesn't have it open.
+    /// Whether ESTALE is valid: the operation names an unlinked inode that its mount does not have
+    /// open.
     fn may_be_stale(&self, operation: &Operation) -> bool {
         let inos = named(&operation.op);
         let gone = |ino: &Ino| {
@@ -384,10 +392,10 @@ impl State {
         inos.iter().any(gone)
     }
 
-    /// Executes it on the model; nothing if it names what isn't there yet.
+    /// Executes an operation on the model. Returns `None` if its inodes or handle do not exist yet.
     fn execute(&mut self, operation: &Operation, user: &User) -> Option<Result<Done, OpError>> {
         let mut op = self.translated(operation)?;
-        // A short write is a whole one of what was written.
+        // Execute a short write as a complete write of the bytes written.
         if let (Op::Write { len, .. }, Outcome::Known(Ok(done))) = (&mut op, &operation.outcome)
             && let Reply::Count(count) = done.reply
             && count > 0
@@ -404,7 +412,7 @@ impl State {
         Some(self.model.execute(&asked))
     }
 
-    /// The operation with the model's numbers.
+    /// The operation with the model's inode numbers and handle.
     fn translated(&self, operation: &Operation) -> Option<Op> {
         let mut op = operation.op.clone();
         for ino in numbers(&mut op) {
@@ -416,13 +424,13 @@ impl State {
         Some(op)
     }
 
-    /// Whether the answer is the one expected; what it tells is remembered.
+    /// Whether the reply matches the expected one. Records new inode numbers and handles.
     fn fits(
         &mut self,
         operation: &Operation,
         done: &Done,
         expected: &Done,
-        doubts: &[Doubt<'_>],
+        partials: &[PartialWrite<'_>],
     ) -> bool {
         let mount = operation.mount;
         match (&done.reply, &expected.reply) {
@@ -445,7 +453,7 @@ impl State {
                 _ => done.data == expected.data,
             },
             (Reply::Count(count), Reply::Count(expected_count)) => {
-                count == expected_count && may_read(operation, &done.data, &expected.data, doubts)
+                count == expected_count && may_read(operation, &done.data, &expected.data, partials)
             }
             (Reply::Empty, Reply::Empty) => {
                 if let Op::Release { handle, .. } | Op::Releasedir { handle, .. } = operation.op {
@@ -457,11 +465,11 @@ impl State {
         }
     }
 
-    /// Whether the attributes are these; a number that is new is remembered.
+    /// Whether the attributes match. Records a new inode number.
     fn same(&mut self, attr: &Attr, expected: &Attr) -> bool {
         self.same_ino(attr.ino, expected.ino) && {
             let is_directory = attr.kind == FileKind::Directory;
-            // How much space a file takes, and how large a directory is, are a mount's own affair.
+            // Block counts and directory sizes depend on the implementation.
             let size = if is_directory { attr.size } else { expected.size };
             let expected = Attr { ino: attr.ino, sectors: attr.sectors, size, ..*expected };
             *attr == expected
@@ -469,17 +477,17 @@ impl State {
     }
 
     fn same_ino(&mut self, ino: Ino, expected: Ino) -> bool {
-        match (self.inos.get(&ino), self.told.get(&expected)) {
+        match (self.inos.get(&ino), self.mount_inos.get(&expected)) {
             (None, None) => {
                 self.inos.insert(ino, expected);
-                self.told.insert(expected, ino);
+                self.mount_inos.insert(expected, ino);
                 true
             }
-            (known, told) => known == Some(&expected) && told == Some(&ino),
+            (known, inverse) => known == Some(&expected) && inverse == Some(&ino),
         }
     }
 
-    /// Whether a list of entries begins as the one expected. It may end before, but not at once.
+    /// Whether a listing is a prefix of the expected one. It may be empty only if that is.
     fn same_list(&mut self, list: &[u8], expected: &[u8]) -> bool {
         let wanted: Vec<_> = EntryReader::new(expected).collect();
         let listed: Vec<_> = EntryReader::new(list).collect();
@@ -491,7 +499,7 @@ impl State {
             let alike =
                 entry.name == wanted.name && entry.kind == wanted.kind && entry.next == wanted.next;
             let same = match (&entry.attr, &wanted.attr) {
-                // What is above the directory isn't part of the model.
+                // The directory's parent is not part of the model.
                 _ if dots => true,
                 (Some(attr), Some(wanted)) => self.same(attr, wanted),
                 (None, None) => self.same_ino(entry.ino, wanted.ino),
@@ -502,7 +510,7 @@ impl State {
     }
 }
 
-/// Whether two lists have the same names of extended attributes: their order is the mount's affair.
+/// Whether two xattr lists have the same names. Their order depends on the implementation.
 fn is_same_set(list: &[u8], expected: &[u8]) -> bool {
     let sorted = |list: &[u8]| {
         let mut names: Vec<Vec<u8>> = list.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect();

@@ -1,20 +1,18 @@
-//! A reader-writer semaphore as the kernel's `rwsem`: in the order of coming.
+//! A FIFO reader-writer semaphore, modelled on the kernel's `rwsem`.
 //!
 //! # Invariants
 //!
-//! * Who waits is let in in the order of coming; readers that stand behind a waiting writer wait
-//!   with it, also while other readers hold it.
-//!
-//! What this module deliberately doesn't know: what it protects.
+//! * Waiters acquire in the order of `queue`. Readers queued after a waiting writer wait too, even
+//!   while other readers hold the semaphore.
 
 use std::collections::VecDeque;
 
-/// How a semaphore is held.
+/// A lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    /// With other readers.
+    /// Shared with other readers.
     Shared,
-    /// Alone.
+    /// Exclusive.
     Exclusive,
 }
 
@@ -27,12 +25,12 @@ pub struct Sema {
 }
 
 impl Sema {
-    /// Takes a place in the line; `ticket` is nobody else's.
+    /// Queues a waiter. `ticket` must be unique.
     pub fn wait(&mut self, ticket: u64, hold: Hold) {
         self.queue.push_back((ticket, hold));
     }
 
-    /// Lets the holder of this ticket in, if it is its turn.
+    /// Acquires the semaphore if this ticket is first in the queue and its mode is compatible.
     pub fn enter(&mut self, ticket: u64) -> bool {
         let Some((_, hold)) = self.queue.front().filter(|(first, _)| *first == ticket) else {
             return false;
@@ -48,12 +46,12 @@ impl Sema {
         free
     }
 
-    /// Gives up a place in the line.
+    /// Removes a waiter from the queue.
     pub fn give_up(&mut self, ticket: u64) {
         self.queue.retain(|(waiting, _)| *waiting != ticket);
     }
 
-    /// Lets go of it.
+    /// Releases the semaphore.
     pub fn leave(&mut self, hold: Hold) {
         match hold {
             Hold::Shared => self.readers -= 1,
@@ -61,13 +59,13 @@ impl Sema {
         }
     }
 
-    /// Whether a reader that doesn't wait would be let in.
+    /// Whether a shared trylock would succeed.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.writer && self.queue.is_empty()
     }
 
-    /// Whether nobody holds it or waits.
+    /// Whether there are no holders and no waiters.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.readers == 0 && !self.writer && self.queue.is_empty()

@@ -1,5 +1,5 @@
-//! Processes on a kernel whose mount is a model, which answers when a test says so: whatever comes
-//! in between, every call ends.
+//! Deadlock tests of the kernel model, on a model mount whose replies the test schedules. Every
+//! call must complete under any interleaving.
 
 use super::calls::{OpenFlags, Path, Process};
 use super::history::{History, Life};
@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 const NOW: Time = Time { sec: 1, nsec: 0 };
 
-/// A path, as people write it.
+/// Parses a slash-separated path.
 fn path(text: &str) -> Path {
     let names = text.split('/').map(|name| NameBuf::parse(name.as_bytes()).unwrap());
     names.collect()
@@ -33,16 +33,16 @@ struct Bench {
 impl Bench {
     fn new(seed: u64) -> Bench {
         let history = Rc::new(RefCell::new(History::default()));
-        let life = Life { host: HostId(0), number: 1 };
+        let instance = Life { host: HostId(0), number: 1 };
         Bench {
-            kernel: Kernel::new(life, history, Rng::new(seed)),
+            kernel: Kernel::new(instance, history, Rng::new(seed)),
             threads: Threads::default(),
             model: Model::new(0o755, NOW),
             pids: 0,
         }
     }
 
-    /// A process begins, which makes these calls.
+    /// Starts a process that makes these calls.
     fn spawn<F: Future<Output = ()> + 'static>(&mut self, calls: impl FnOnce(Process) -> F) -> Pid {
         self.pids += 1;
         let pid = Pid(self.pids);
@@ -62,7 +62,7 @@ impl Bench {
         self.model.execute(&Asked { user: &User::ROOT, now: NOW, op, data, room })
     }
 
-    /// Answers a request, and lets processes go on.
+    /// Replies to a request, and runs the processes.
     fn answer(&mut self, id: u64) {
         let call = self.kernel.0.borrow().requests[&id].call.clone();
         let result = self.execute(&call.op, &call.data);
@@ -73,17 +73,17 @@ impl Bench {
         self.run();
     }
 
-    /// The requests that are not answered.
-    fn asked(&self, is_meant: impl Fn(&Request) -> bool) -> Vec<u64> {
+    /// The queued requests that match the predicate.
+    fn asked(&self, matches: impl Fn(&Request) -> bool) -> Vec<u64> {
         let state = self.kernel.0.borrow();
         let waits = |at: &&u64| {
             let request = &state.requests[at];
-            request.stage == Stage::Queued && is_meant(request)
+            request.stage == Stage::Queued && matches(request)
         };
         state.requests.keys().filter(waits).copied().collect()
     }
 
-    /// Answers so many requests of a process, one after the other.
+    /// Replies to the next `count` requests of a process.
     fn serve(&mut self, pid: Pid, count: u32) {
         for _ in 0..count {
             let asked = self.asked(|request| request.pid == Some(pid));
@@ -92,12 +92,12 @@ impl Bench {
         }
     }
 
-    /// Answers all that is asked, until nothing is. Then all calls have ended.
+    /// Replies to requests until none is left, and asserts that all calls have completed.
     fn serve_all(&mut self) {
         while let Some(id) = self.asked(|_| true).first() {
             self.answer(*id);
         }
-        assert_eq!(self.threads.count(), 0, "wait for ever: {}", self.kernel.describe());
+        assert_eq!(self.threads.count(), 0, "deadlock: {}", self.kernel.describe());
     }
 
     fn find(&mut self, path: &[NameBuf]) -> Result<Ino, OpError> {
@@ -122,7 +122,7 @@ impl Bench {
         self.execute(&Op::Mkdir { dir, name, mode }, &[]).map(|_| ())
     }
 
-    /// Another mount moves a name.
+    /// Another mount renames an entry.
     fn elsewhere_rename(
         &mut self,
         from: &Path,
@@ -134,7 +134,7 @@ impl Bench {
         self.execute(&Op::Rename { dir, name, to_dir, to_name, mode }, &[]).map(|_| ())
     }
 
-    /// A directory `p/c`, of which `c` is the older one, and something in it.
+    /// Creates `p/c/x`, where `c` has a lower inode number than its parent `p`.
     fn with_young_parent() -> Bench {
         let mut bench = Bench::new(1);
         for name in ["c", "p"] {
@@ -146,7 +146,7 @@ impl Bench {
     }
 }
 
-/// Opens a file, which is made if it isn't there, and closes it.
+/// Opens a file with `O_CREAT` and closes it.
 async fn create(process: &Process, path: &Path) -> Result<(), Failure> {
     let flags = OpenFlags { create: true, ..OpenFlags::default() };
     let file = process.open(path, flags).await?;
@@ -154,63 +154,63 @@ async fn create(process: &Process, path: &Path) -> Result<(), Failure> {
 }
 
 async fn rename(process: Process, from: &str, to: &str, mode: RenameMode) {
-    // Whether it succeeds is the model's to say.
+    // Only completion matters, not success.
     let _ = process.rename(&path(from), &path(to), mode).await;
 }
 
-/// `p/c/x` is moved to `p/y` while `p/c` is removed. In between, the kernel loses the name of
-/// `p/c`.
+/// Renames `p/c/x` to `p/y` while `p/c` is being removed. In between, the kernel drops the dentry
+/// of `p/c`.
 fn rename_beside_rmdir(lose_name: impl FnOnce(&mut Bench)) {
     let mut bench = Bench::with_young_parent();
-    let mover = bench.spawn(|at| rename(at, "p/c/x", "p/y", RenameMode::Replace));
-    bench.serve(mover, 2);
+    let renamer = bench.spawn(|at| rename(at, "p/c/x", "p/y", RenameMode::Replace));
+    bench.serve(renamer, 2);
     lose_name(&mut bench);
     let remover = bench.spawn(|at| async move {
         let removed = at.remove(&path("p/c"), true).await;
-        assert_eq!(removed, Err(Failure::Op(OpError::NotEmpty)), "its turn came first");
+        assert_eq!(removed, Err(Failure::Op(OpError::NotEmpty)), "the rmdir ran before the rename");
     });
     bench.serve(remover, 1);
-    // The remover has the lock of `p` and asks for `c`; the mover now takes its locks.
-    bench.serve(mover, 1);
+    // The rmdir holds the lock of `p` and looks up `c`. The rename now takes its locks.
+    bench.serve(renamer, 1);
     bench.serve(remover, 1);
     bench.serve_all();
 }
 
 #[test]
-fn a_directory_in_use_is_below_its_parent_when_memory_is_taken_back() {
+fn busy_directory_keeps_parent_after_reclaim() {
     rename_beside_rmdir(|bench| bench.kernel.0.borrow_mut().shrink(Chance::ALWAYS));
 }
 
 #[test]
-fn a_directory_in_use_is_below_its_parent_when_its_name_was_gone_for_a_while() {
+fn busy_directory_keeps_parent_after_failed_revalidation() {
     rename_beside_rmdir(|bench| {
         bench.elsewhere_rename(&path("p/c"), &path("away"), RenameMode::Replace).unwrap();
-        let looker = bench.spawn(|at| async move {
+        let statter = bench.spawn(|at| async move {
             assert!(at.stat(&path("p/c")).await.is_err());
         });
-        bench.serve(looker, 3);
+        bench.serve(statter, 3);
         bench.elsewhere_rename(&path("away"), &path("p/c"), RenameMode::Replace).unwrap();
     });
 }
 
 #[test]
-fn no_directory_is_found_elsewhere_while_a_name_moves_between_two() {
+fn directory_is_not_reparented_during_cross_directory_rename() {
     let mut bench = Bench::new(1);
     for name in ["a", "a/d", "a/d/x"] {
         bench.elsewhere_mkdir(&path(name)).unwrap();
     }
     bench.spawn(|at| async move { assert_eq!(at.stat(&path("a/d")).await, Ok(())) });
     bench.serve_all();
-    // The maker has the lock of `a`, for which the mover waits: as `d` lies in it.
+    // The mkdir holds the lock of `a`. The rename waits for it, because `a` is the parent of `d`.
     let maker = bench.spawn(|at| async move { assert!(at.mkdir(&path("a/z")).await.is_ok()) });
     bench.serve(maker, 2);
-    let mover = bench.spawn(|at| rename(at, "a/d/x", "a/y", RenameMode::Replace));
-    bench.serve(mover, 3);
+    let renamer = bench.spawn(|at| rename(at, "a/d/x", "a/y", RenameMode::Replace));
+    bench.serve(renamer, 3);
     bench.elsewhere_rename(&path("a/d"), &path("d"), RenameMode::Replace).unwrap();
-    let looker = bench.spawn(|at| async move {
+    let statter = bench.spawn(|at| async move {
         assert_eq!(at.stat(&path("d")).await, Err(Failure::Op(OpError::Stale)));
     });
-    bench.serve(looker, 2);
+    bench.serve(statter, 2);
     bench.serve_all();
     bench.spawn(|at| async move { assert_eq!(at.stat(&path("d")).await, Ok(())) });
     bench.serve_all();
@@ -226,20 +226,20 @@ fn an_exchange_locks_the_directory_before_the_file() {
         }
     });
     bench.serve_all();
-    // The one has the lock of `e/d` and asks for `g` in it; the other takes both locks; then the
-    // one wants that of `f`.
+    // The link holds the lock of `e/d` and looks up `g`. The rename then locks both inodes, and
+    // finally the link needs the lock of `f`.
     let linker = bench.spawn(|at| async move {
         let linked = at.link(&path("f"), &path("e/d/g")).await;
-        assert!(linked.is_ok(), "nobody was before it: {linked:?}");
+        assert!(linked.is_ok(), "the link ran first: {linked:?}");
     });
     bench.serve(linker, 3);
-    let mover = bench.spawn(|at| rename(at, "f", "e/d", RenameMode::Exchange));
-    bench.serve(mover, 3);
+    let renamer = bench.spawn(|at| rename(at, "f", "e/d", RenameMode::Exchange));
+    bench.serve(renamer, 3);
     bench.serve(linker, 1);
     bench.serve_all();
 }
 
-/// What one process does. What comes of a call is the model's to say.
+/// The random calls of one process. Their results are ignored.
 async fn make_calls(process: Process, mut rng: Rng) {
     for _ in 0..12 {
         let (from, to) = (random_path(&mut rng), random_path(&mut rng));
@@ -267,7 +267,8 @@ fn random_path(rng: &mut Rng) -> Path {
     random
 }
 
-/// Other mounts move directories, memory is taken back, and answers come in any order.
+/// Runs random calls while other mounts rename directories, memory is reclaimed and replies arrive
+/// in any order.
 fn every_call_ends(seed: u64) {
     let mut bench = Bench::new(seed);
     let mut rng = Rng::new(seed).fork("bench");
@@ -280,7 +281,7 @@ fn every_call_ends(seed: u64) {
         let Some(id) = rng.pick(&asked) else { break };
         bench.answer(*id);
         let (from, to) = (random_path(&mut rng), random_path(&mut rng));
-        // What can't be done isn't done.
+        // Invalid operations fail, which is fine.
         match rng.below(40) {
             0..3 => drop(bench.elsewhere_rename(&from, &to, RenameMode::Replace)),
             3 => drop(bench.elsewhere_rename(&from, &to, RenameMode::Exchange)),
@@ -296,6 +297,6 @@ fn every_call_ends(seed: u64) {
 }
 
 #[test]
-fn whatever_is_moved_every_call_ends() {
+fn random_renames_do_not_deadlock() {
     (0..15_000).for_each(every_call_ends);
 }

@@ -1,11 +1,8 @@
-//! Threads of a simulated kernel: futures that are polled in turn.
+//! Threads of a simulated kernel: futures polled round-robin.
 //!
 //! # Invariants
 //!
-//! * Threads are polled in the order in which they began, until none gets further. Nothing else
-//!   decides who comes first.
-//!
-//! What this module deliberately doesn't know: what threads do.
+//! * Threads are polled in spawn order until none makes progress. Nothing else affects scheduling.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -13,12 +10,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Counts what may let a waiting thread go on.
+/// Counts events that may unblock a thread.
 #[derive(Debug, Clone, Default)]
 pub struct Moves(Rc<Cell<u64>>);
 
 impl Moves {
-    /// Something has happened that a thread may wait for.
+    /// Records an event that a thread may be waiting for.
     pub fn note(&self) {
         self.0.set(self.0.get() + 1);
     }
@@ -31,12 +28,12 @@ pub struct Threads {
 }
 
 impl Threads {
-    /// Begins a thread.
+    /// Starts a thread.
     pub fn spawn(&mut self, thread: impl Future<Output = ()> + 'static) {
         self.all.push(Box::pin(thread));
     }
 
-    /// Lets all go on until each waits for something that has not happened yet, or has ended.
+    /// Runs all threads until each has blocked or exited.
     pub fn run(&mut self, moves: &Moves) {
         let mut context = Context::from_waker(Waker::noop());
         loop {
@@ -48,14 +45,14 @@ impl Threads {
         }
     }
 
-    /// How many have not ended.
+    /// Number of threads that have not exited.
     #[must_use]
     pub fn count(&self) -> usize {
         self.all.len()
     }
 }
 
-/// Waits until there is something.
-pub async fn until<T>(mut there: impl FnMut() -> Option<T>) -> T {
-    poll_fn(|_| there().map_or(Poll::Pending, Poll::Ready)).await
+/// Waits until `ready` returns a value.
+pub async fn until<T>(mut ready: impl FnMut() -> Option<T>) -> T {
+    poll_fn(|_| ready().map_or(Poll::Pending, Poll::Ready)).await
 }

@@ -1,4 +1,4 @@
-//! Histories that could have happened, and histories that could not.
+//! Linearizable and non-linearizable histories.
 
 use super::{Operation, Outcome, Verdict, check};
 use crate::model::Done;
@@ -41,7 +41,7 @@ fn file(size: u64, changed: i64) -> Attr {
     }
 }
 
-/// An operation between two moments, whose time is that at which it began.
+/// An operation over an interval of logical time. Its timestamp is the interval's start.
 fn operation(host: u16, op: Op, (begun, ended): (u64, u64), outcome: Outcome) -> Operation {
     let mount = Life { host: HostId(host), number: 1 };
     let (now, data) = (at(begun as i64), b"data".to_vec());
@@ -110,7 +110,7 @@ fn verdict(operations: &[Operation]) -> Verdict {
     check(operations, DIR, DIR_PERMISSIONS, MADE)
 }
 
-fn is_right(operations: &[Operation]) -> bool {
+fn is_linearizable(operations: &[Operation]) -> bool {
     match verdict(operations) {
         Verdict::Linearizable => true,
         Verdict::Not(_) => false,
@@ -119,78 +119,78 @@ fn is_right(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn what_comes_after_sees_what_came_before() {
+fn later_operation_sees_earlier_one() {
     let seen = [create(1, (2, 3), created()), lookup(2, (4, 5), found(0, 2))];
-    assert!(is_right(&seen));
+    assert!(is_linearizable(&seen));
     let missed = [create(1, (2, 3), created()), lookup(2, (4, 5), failed(OpError::NotFound))];
-    assert!(!is_right(&missed));
+    assert!(!is_linearizable(&missed));
 }
 
 #[test]
-fn what_overlaps_may_come_first_or_last() {
+fn concurrent_operations_take_either_order() {
     for outcome in [found(0, 2), failed(OpError::NotFound)] {
-        assert!(is_right(&[create(1, (2, 9), created()), lookup(2, (4, 5), outcome)]));
+        assert!(is_linearizable(&[create(1, (2, 9), created()), lookup(2, (4, 5), outcome)]));
     }
-    // One sees the file, and another, later, doesn't.
+    // One mount sees the file, and another mount later does not.
     let both = [
         create(1, (2, 9), created()),
         lookup(2, (3, 4), found(0, 2)),
         lookup(3, (5, 6), failed(OpError::NotFound)),
     ];
-    assert!(!is_right(&both));
+    assert!(!is_linearizable(&both));
 }
 
 #[test]
-fn only_one_makes_a_name() {
+fn only_one_exclusive_create_succeeds() {
     let exists = create(2, (2, 9), failed(OpError::Exists));
-    assert!(is_right(&[create(1, (2, 9), created()), exists.clone()]));
-    assert!(!is_right(&[exists]), "nobody has made it");
+    assert!(is_linearizable(&[create(1, (2, 9), created()), exists.clone()]));
+    assert!(!is_linearizable(&[exists]), "the file was never created");
     let other = Reply::Created(Attr { ino: Ino(1001), ..file(0, 2) }, Handle(6));
-    assert!(!is_right(&[create(1, (2, 9), created()), create(2, (2, 9), known(other))]));
+    assert!(!is_linearizable(&[create(1, (2, 9), created()), create(2, (2, 9), known(other))]));
 }
 
 #[test]
 fn attributes_and_bytes_are_those_of_the_last_write() {
     let written = [create(1, (2, 3), created()), write((4, 5), known(Reply::Count(4)))];
     let and = |operation: Operation| [&written[..], &[operation]].concat();
-    assert!(is_right(&and(lookup(2, (6, 7), found(4, 4)))));
-    assert!(!is_right(&and(lookup(2, (6, 7), found(0, 2)))), "it is stale");
-    assert!(is_right(&and(read((6, 7), b"data"))));
-    assert!(!is_right(&and(read((6, 7), b"dat"))));
-    assert!(!is_right(&and(read((6, 7), b"dada"))));
+    assert!(is_linearizable(&and(lookup(2, (6, 7), found(4, 4)))));
+    assert!(!is_linearizable(&and(lookup(2, (6, 7), found(0, 2)))), "the attributes are stale");
+    assert!(is_linearizable(&and(read((6, 7), b"data"))));
+    assert!(!is_linearizable(&and(read((6, 7), b"dat"))));
+    assert!(!is_linearizable(&and(read((6, 7), b"dada"))));
     let short = [create(1, (2, 3), created()), write((4, 5), known(Reply::Count(2)))];
-    assert!(is_right(&[&short[..], &[read((6, 7), b"da")]].concat()));
-    assert!(!is_right(&[&short[..], &[read((6, 7), b"data")]].concat()));
+    assert!(is_linearizable(&[&short[..], &[read((6, 7), b"da")]].concat()));
+    assert!(!is_linearizable(&[&short[..], &[read((6, 7), b"data")]].concat()));
 }
 
 #[test]
-fn what_a_signal_has_ended_has_not_happened() {
-    let given_up = create(1, (2, 3), failed(OpError::Interrupted));
-    assert!(is_right(&[given_up.clone(), lookup(2, (4, 5), failed(OpError::NotFound))]));
-    assert!(!is_right(&[given_up, lookup(2, (4, 5), found(0, 2))]));
+fn interrupted_operation_has_no_effect() {
+    let interrupted = create(1, (2, 3), failed(OpError::Interrupted));
+    assert!(is_linearizable(&[interrupted.clone(), lookup(2, (4, 5), failed(OpError::NotFound))]));
+    assert!(!is_linearizable(&[interrupted, lookup(2, (4, 5), found(0, 2))]));
 }
 
 #[test]
-fn what_nobody_knows_of_has_happened_or_not() {
+fn unknown_outcome_takes_effect_once_or_never() {
     let unknown = create(1, (2, u64::MAX), Outcome::Unknown);
     let absent = |span| lookup(2, span, failed(OpError::NotFound));
-    assert!(is_right(&[unknown.clone(), absent((4, 5))]));
-    assert!(is_right(&[unknown.clone(), absent((4, 5)), lookup(2, (6, 7), found(0, 2))]));
-    assert!(!is_right(&[unknown, lookup(2, (4, 5), found(0, 2)), absent((6, 7))]));
+    assert!(is_linearizable(&[unknown.clone(), absent((4, 5))]));
+    assert!(is_linearizable(&[unknown.clone(), absent((4, 5)), lookup(2, (6, 7), found(0, 2))]));
+    assert!(!is_linearizable(&[unknown, lookup(2, (4, 5), found(0, 2)), absent((6, 7))]));
 }
 
 #[test]
-fn what_has_failed_may_have_left_its_own_bytes() {
+fn failed_write_may_leave_only_its_own_bytes() {
     let written = [create(1, (2, 3), created()), write((4, 5), known(Reply::Count(4)))];
     let and = |failed: Operation, bytes: &[u8]| {
-        is_right(&[&written[..], &[failed, read((8, 9), bytes)]].concat())
+        is_linearizable(&[&written[..], &[failed, read((8, 9), bytes)]].concat())
     };
     let over = |at| write_at(WriteAt::Offset(at), b"DATA", (6, 7), Outcome::Unknown);
     for bytes in [b"data", b"DATA", b"dATa"] {
         assert!(and(over(0), bytes));
     }
     for bytes in [&b"dxta"[..], b"dDta", b"DAT", b"DATA!"] {
-        assert!(!and(over(0), bytes), "nobody has written that there");
+        assert!(!and(over(0), bytes), "no operation wrote these bytes at this offset");
     }
     assert!(and(over(2), b"daDa") && !and(over(2), b"DAta"));
     assert!(!and(write((6, 7), Outcome::Unknown), b"dat\0"), "an append changes nothing before it");
@@ -204,22 +204,25 @@ fn what_has_failed_may_have_left_its_own_bytes() {
 }
 
 #[test]
-fn only_what_has_no_name_and_is_not_open_is_stale() {
+fn estale_requires_unlinked_and_closed_inode() {
     let getattr = |host, span| operation(host, Op::Getattr { ino: FILE }, span, stale());
     fn stale() -> Outcome {
         failed(OpError::Stale)
     }
     let made = [create(1, (2, 3), created()), lookup(2, (4, 5), found(0, 2))];
-    assert!(!is_right(&[&made[..], &[getattr(2, (6, 7))]].concat()));
+    assert!(!is_linearizable(&[&made[..], &[getattr(2, (6, 7))]].concat()));
     let removed = [&made[..], &[unlink(2, (6, 7), known(Reply::Empty))]].concat();
-    assert!(is_right(&[&removed[..], &[getattr(2, (8, 9))]].concat()));
-    assert!(!is_right(&[&removed[..], &[getattr(1, (8, 9))]].concat()), "it is open there");
+    assert!(is_linearizable(&[&removed[..], &[getattr(2, (8, 9))]].concat()));
+    assert!(
+        !is_linearizable(&[&removed[..], &[getattr(1, (8, 9))]].concat()),
+        "the file is open on that mount"
+    );
     let remote = [&made[..], &[unlink(2, (6, 9), known(Reply::Empty)), getattr(2, (7, 8))]];
-    assert!(is_right(&remote.concat()), "it may have gone already");
+    assert!(is_linearizable(&remote.concat()), "the unlink may have come first");
 }
 
 #[test]
-fn what_a_mount_had_open_is_not_what_the_next_one_there_opens() {
+fn handles_do_not_survive_remount() {
     let next = |operation: Operation| {
         let mount = Life { number: 2, ..operation.mount };
         Operation { mount, ..operation }
@@ -227,9 +230,12 @@ fn what_a_mount_had_open_is_not_what_the_next_one_there_opens() {
     let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
     let open = operation(1, Op::Open { ino: FILE, how }, (6, 7), known(Reply::Opened(Handle(5))));
     let made = [create(1, (2, 3), created()), lookup(2, (4, 5), found(0, 2))];
-    assert!(is_right(&[&made[..], &[next(open.clone())]].concat()));
-    assert!(!is_right(&[&made[..], &[open]].concat()), "that one is open");
+    assert!(is_linearizable(&[&made[..], &[next(open.clone())]].concat()));
+    assert!(!is_linearizable(&[&made[..], &[open]].concat()), "the handle is already in use");
     let removed = [&made[..], &[unlink(2, (6, 7), known(Reply::Empty))]].concat();
     let getattr = operation(1, Op::Getattr { ino: FILE }, (8, 9), failed(OpError::Stale));
-    assert!(is_right(&[&removed[..], &[next(getattr)]].concat()), "it isn't open there any more");
+    assert!(
+        is_linearizable(&[&removed[..], &[next(getattr)]].concat()),
+        "the new mount has no open handle"
+    );
 }
