@@ -4,3 +4,4 @@ pub(crate) mod checks;
 pub(crate) mod gate;
 pub(crate) mod nightly;
 pub(crate) mod test;
+mod timetable;

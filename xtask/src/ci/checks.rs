@@ -1,7 +1,7 @@
-//! All that is not a test: format, lints, documents, the proofs that the core needs neither std nor
-//! an allocator, the image, and short runs of the simulator and the fuzzers.
+//! The checks other than tests: formatting, lints, rustdoc, the absence of `std` and `alloc` in the
+//! core, the image's audit, the package, and short runs of the simulator and the fuzzers.
 
-use crate::ci::gate::Timetable;
+use crate::ci::timetable::Timetable;
 use crate::image::{self, PACKAGE};
 use crate::package;
 use crate::stress::fuzz;
@@ -13,12 +13,11 @@ use std::process::Command;
 /// Crates that must do without std and without an allocator, with everything they depend on.
 const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 
-/// What is simulated, each seed twice: the scenario, and how many seeds of it. Those of whole
-/// clusters take a hundred times as long as the others; `cargo xtask nightly` runs hundreds.
+/// Scenarios and their numbers of seeds. Each seed runs twice. `cargo xtask nightly` runs hundreds.
 const SMOKE: [(&str, &str); 5] =
     [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40"), ("coherence", "4")];
 
-/// How long each decoder is fed.
+/// Fuzzing time for each decoder.
 const FUZZ_SECONDS: u64 = 3;
 
 /// Runs all checks; the first that fails ends it.
@@ -33,7 +32,7 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     done
 }
 
-/// The same, and notes what took how long.
+/// Runs all checks except the tidy test, and records their durations.
 pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
     times.time("lints", lint)?;
@@ -46,7 +45,7 @@ pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     }
     times.time("audit of the image", image::run)?;
     times.time("the package", || package::check(tools))?;
-    // The one that was built with the tests is fast enough, and building another takes longer.
+    // The dev build that came with the tests is fast enough; a release build would take longer.
     let sim = build_test_program("sim")?;
     for (scenario, seeds) in SMOKE {
         let mut smoke = Command::new(&sim);
@@ -56,9 +55,8 @@ pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("fuzzing", || fuzz::run(&fuzz::Options::short(FUZZ_SECONDS)))
 }
 
-/// Cargo, with a folder of its own for what it makes only to look at: neither does it wait for who
-/// builds and runs tests, nor these for it.
-fn looking() -> Command {
+/// Cargo with a separate target folder, so that lints and test builds do not wait for each other.
+fn lint_cargo() -> Command {
     let mut command = cargo();
     command.env("CARGO_TARGET_DIR", target().join("lints"));
     command
@@ -67,13 +65,13 @@ fn looking() -> Command {
 fn lint() -> Result<(), Failure> {
     let clippy = ["clippy", "--quiet"];
     let deny = ["--", "-D", "warnings"];
-    succeed("cargo clippy", looking().args(clippy).arg("--all-targets").args(deny))?;
-    // What both are made of has been looked at.
+    succeed("cargo clippy", lint_cargo().args(clippy).arg("--all-targets").args(deny))?;
+    // Their dependencies were linted above.
     let own = ["--no-deps", "--package", PACKAGE];
-    let mut tests = looking();
+    let mut tests = lint_cargo();
     tests.args(clippy).args(own).arg("--tests").args(deny);
     succeed("cargo clippy of the image's tests", &mut tests)?;
-    let mut image = looking();
+    let mut image = lint_cargo();
     bare(&mut image).args(clippy).args(own).args(["--lib", "--bins"]).args(deny);
     succeed("cargo clippy of the image", &mut image)
 }
@@ -81,20 +79,20 @@ fn lint() -> Result<(), Failure> {
 fn document() -> Result<(), Failure> {
     let doc = ["doc", "--quiet", "--no-deps"];
     let deny = ("RUSTDOCFLAGS", "-D warnings");
-    succeed("cargo doc", looking().args(doc).env(deny.0, deny.1))?;
-    let mut image = looking();
+    succeed("cargo doc", lint_cargo().args(doc).env(deny.0, deny.1))?;
+    let mut image = lint_cargo();
     let image = bare(&mut image).args(doc).args(IMAGE).env(deny.0, deny.1);
     succeed("cargo doc of the image", image)
 }
 
 const IMAGE: [&str; 2] = ["--package", PACKAGE];
 
-/// Without an operating system nothing unwinds, whatever is said of other programs.
+/// The image cannot unwind, whatever the environment sets for other programs.
 fn bare(command: &mut Command) -> &mut Command {
     command.env("CARGO_PROFILE_DEV_PANIC", "abort")
 }
 
-/// No crate that this one links has its feature `std` or `alloc` on.
+/// Checks that no dependency of `package` has its feature `std` or `alloc` enabled.
 fn check_features(package: &str) -> Result<(), Failure> {
     let what = format!("the dependencies of {package}");
     let mut command = cargo();
@@ -114,8 +112,7 @@ fn check_features(package: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The crate says `#![no_std]`. That its sources name neither std nor alloc outside tests is the
-/// tidy test's to see, and that none is linked the image's audit's.
+/// Checks for `#![no_std]`. The tidy test checks the sources, and the image's audit what is linked.
 fn check_no_std(dir: &Path) -> Result<(), Failure> {
     let lib = dir.join("lib.rs");
     let text =

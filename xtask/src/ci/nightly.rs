@@ -1,7 +1,7 @@
 //! What proves more than anybody waits for at a landing: more seeds, every power cut, every mistake
 //! that is made on purpose, and real clusters and volumes for minutes instead of seconds.
 
-use crate::ci::gate::Timetable;
+use crate::ci::timetable::Timetable;
 use crate::tools::{Failure, root, succeed};
 use clap::Args;
 use std::env;

@@ -1,13 +1,13 @@
-//! All tests: those of the crates, the image's acceptance test on QEMU, as it should go and as it
-//! should not, and clusters whose voters fail.
+//! All tests: those of the crates, the image's tests on QEMU, and clusters whose servers fail.
 //!
-//! What needs something that this machine lacks is skipped and counted so; with `CI=true` that is a
-//! failure.
+//! The tests run in three parallel lanes: one is CPU-bound, one waits for processes and mounts, and
+//! one waits for guests. A test whose prerequisite is missing counts as skipped; with `CI=true`
+//! that is a failure.
 
 mod crates;
 mod serving;
 
-use crate::ci::gate::{Timetable, give_way, side_by_side};
+use crate::ci::timetable::Timetable;
 use crate::guest::{FILE, Guest, Machine, Scratch, Setup};
 use crate::image;
 use crate::tools::{
@@ -22,17 +22,20 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// QEMU's status when the image says that all is well, and that it gave up.
+/// QEMU's exit status when the image reports success, and failure.
 const STATUS_SUCCESS: i32 = 33;
 const STATUS_FAILURE: i32 = 35;
-/// Time for a guest that has little to do; an emulator on a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a guest that has little to do. An emulator on a busy machine is slow.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Nice value of the CPU-bound lane. The other lanes run real leases, and must not starve.
+const CPU_LANE_NICE: i32 = 10;
 
 const ADDRESSES: &str = "ip=10.0.2.15/24 gw=10.0.2.2 ip=fec0::15/64 gw=fec0::2";
 /// The port that guests echo at.
 const ECHO_PORT: u16 = 7;
 
-/// How many tests ended how.
+/// Test results.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Tally {
     passed: u64,
@@ -47,7 +50,7 @@ impl Tally {
         self.skipped += other.skipped;
     }
 
-    /// Says how many there were, in the last line of what is printed, and whether that will do.
+    /// Prints the totals as the last line of output. Fails if a test failed, or was skipped in CI.
     pub(crate) fn judge(self) -> Result<(), Failure> {
         let Tally { passed, failed, skipped } = self;
         println!("{passed} passed, {failed} failed, {skipped} skipped");
@@ -69,7 +72,7 @@ pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
     tally.judge()
 }
 
-/// The same, and something else that computes, when the tests that do are through.
+/// Runs the tests, and `beside` in the CPU-bound lane after that lane's tests.
 pub(crate) fn run_beside(
     tools: &Tools,
     filter: Option<&str>,
@@ -78,7 +81,7 @@ pub(crate) fn run_beside(
 ) -> Tally {
     let tally = Mutex::new(Tally::default());
     let add = |more: Tally| tally.lock().unwrap_or_else(PoisonError::into_inner).add(more);
-    // No test of a crate is called so, and to find that out takes long.
+    // No test of a crate has such a name, so the crates need not be built.
     let elsewhere = |filter: &str| filter.starts_with(GUEST) || filter.starts_with(CLUSTER);
     let programs = match filter.is_some_and(elsewhere) {
         true => Vec::new(),
@@ -93,35 +96,36 @@ pub(crate) fn run_beside(
             add(times.time(&format!("tests of {}", program.name), || program.run(filter)));
         }
     };
-    side_by_side(vec![
-        Box::new(|| {
-            give_way();
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            // Where that is not permitted, the other lanes only take longer.
+            let _ = rustix::process::nice(CPU_LANE_NICE);
             run_programs(false);
             beside();
-        }),
-        Box::new(|| {
-            // A test that lacks one says so itself.
+        });
+        scope.spawn(|| {
+            // Installs the tools. A test that still lacks one reports that itself.
             for tool in DEVICE_TAKERS.iter().filter(|_| !programs.is_empty()) {
                 tools.have(tool);
             }
             run_programs(true);
             add(run_cluster_test(tools, filter, times, TORTURE_HOSTED));
-        }),
-        Box::new(|| {
+        });
+        scope.spawn(|| {
             add(run_guest_tests(tools, filter, times));
             add(run_cluster_test(tools, filter, times, TORTURE_QEMU));
-        }),
-    ]);
+        });
+    });
     tally.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the names of tests of the image on QEMU start with.
+/// Name prefix of the image's tests on QEMU.
 const GUEST: &str = "guest::";
 
 /// A test on one machine.
 type GuestTest = fn(&Bench<'_>) -> Result<(), String>;
 
-/// What a guest test works with.
+/// The environment of a guest test.
 struct Bench<'a> {
     machine: Machine,
     image: &'a Path,
@@ -198,11 +202,10 @@ fn run_guest_tests(tools: &Tools, filter: Option<&str>, times: &Timetable) -> Ta
     tally
 }
 
-/// What the names of tests of whole clusters start with.
+/// Name prefix of the tests of whole clusters.
 const CLUSTER: &str = "cluster::";
 
-/// Clusters whose voters fail while their mounts are used, for a short time: see `torture`. How
-/// long their longest operation takes says little here, where much else is done.
+/// A short torture run. The limit on the longest operation is loose, because the machine is busy.
 const TORTURE: [&str; 6] = ["torture", "--dev", "--minutes", "0.25", "--longest-ms", "60000"];
 const TORTURE_HOSTED: (&str, &[&str]) = ("torture_hosted", &["--every", "4"]);
 const TORTURE_QEMU: (&str, &[&str]) =
@@ -250,7 +253,7 @@ impl Bench<'_> {
     }
 
     fn start_with(&self, setup: &Setup, disk: &Path) -> Result<Guest, String> {
-        Guest::start(setup, self.image, disk, &self.scratch, PATIENCE)
+        Guest::start(setup, self.image, disk, &self.scratch, GUEST_TIMEOUT)
     }
 
     /// A directory for another guest at the same time.
@@ -263,12 +266,12 @@ impl Bench<'_> {
         Setup::new(self.machine, append)
     }
 
-    /// Boots, and expects success and these parts of what the guest says.
+    /// Boots, and expects success and these fragments in the guest's output.
     fn passes(&self, setup: &Setup, parts: &[&str]) -> Result<(), String> {
         expect(self.start(setup)?, STATUS_SUCCESS, parts)
     }
 
-    /// Boots, and expects that the guest gives up and says why.
+    /// Boots, and expects failure and these fragments in the guest's output.
     fn fails(&self, setup: &Setup, parts: &[&str]) -> Result<(), String> {
         expect(self.start(setup)?, STATUS_FAILURE, parts)
     }
@@ -297,11 +300,11 @@ fn disk(bench: &Bench<'_>) -> Result<(), String> {
     bench.passes(&bench.setup("selftest"), &parts)
 }
 
-/// An echo over TCP, after a port scan, beside connections that say nothing.
+/// An echo over TCP, after a port scan and beside idle connections.
 fn echo(bench: &Bench<'_>) -> Result<(), String> {
     const SCAN: usize = 60;
     const IDLE: usize = 20;
-    /// QEMU takes one connection at a time over.
+    /// QEMU accepts one forwarded connection at a time.
     const PACE: Duration = Duration::from_millis(10);
     let port = free_port()?;
     let mut setup = bench.setup(&format!("selftest {ADDRESSES} echo={ECHO_PORT}"));
@@ -319,7 +322,7 @@ fn echo(bench: &Bench<'_>) -> Result<(), String> {
     }
     let sent: Vec<u8> = (0..200_000u32).map(|index| ((index * 31) >> 3) as u8).collect();
     let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map_err(fail)?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(fail)?;
+    stream.set_read_timeout(Some(GUEST_TIMEOUT)).map_err(fail)?;
     let mut writer = stream.try_clone().map_err(fail)?;
     let written = sent.clone();
     let sender = thread::spawn(move || writer.write_all(&written));
@@ -401,7 +404,7 @@ fn durability(bench: &Bench<'_>) -> Result<(), String> {
     bench.passes(&setup, &["write-through", "selftest: passed"])
 }
 
-/// What the device can't do arrives as an error.
+/// Device failures are reported as errors.
 fn disk_errors(bench: &Bench<'_>) -> Result<(), String> {
     let mut setup = bench.setup("selftest");
     setup.blockdev = "driver=raw,node-name=d0,file.driver=blkdebug,file.image.driver=file,\
@@ -413,7 +416,7 @@ fn disk_errors(bench: &Bench<'_>) -> Result<(), String> {
     bench.fails(&setup, &["Unsupported)"])
 }
 
-/// A disk that holds something is not overwritten; one that holds our pattern is.
+/// The self-test refuses a disk with foreign data, and accepts one with its own pattern.
 fn foreign_disk(bench: &Bench<'_>) -> Result<(), String> {
     let setup = bench.setup("selftest");
     assert_eq!(setup.blockdev, FILE);
@@ -438,13 +441,13 @@ fn entropy(bench: &Bench<'_>) -> Result<(), String> {
     bench.passes(&setup, &["entropy: virtio-rng", "selftest: passed"])
 }
 
-/// Time that the machine stands still shows as time that went by: a guest whose clock disagrees
-/// with the real-time clock in the end does not pass.
+/// The guest's clock includes time spent paused: the self-test fails if it disagrees with the
+/// real-time clock.
 fn pause(bench: &Bench<'_>) -> Result<(), String> {
     const PAUSE: Duration = Duration::from_secs(4);
     let mut guest = bench.start(&bench.setup("selftest linger=8"))?;
     guest.wait_for("INFO disk: up to")?;
-    // By then the guest knows where in the second its real-time clock is.
+    // By then the guest has synchronized with its real-time clock.
     thread::sleep(Duration::from_millis(2500));
     guest.control(&["stop"])?;
     thread::sleep(PAUSE);

@@ -1,34 +1,38 @@
-//! The tests of the crates: programs that cargo builds all at once, and that are run here, several
-//! at a time.
+//! The test programs of the crates: built by one cargo call, and run here.
 //!
-//! A test that is skipped passes, and says `skipped: needs X`. One that tries many cases says how
-//! many in lines that begin with `counted: `.
+//! A skipped test passes, and prints `skipped: needs X`. A test that tries many cases reports their
+//! number in lines that begin with `counted: `.
 
 use super::Tally;
 use crate::tools::{Failure, cargo, output};
 use serde_json::Value;
-use std::env;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs, io, thread};
 
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 3] = ["real", "outrider_hosted", "outrider"];
 
-/// What random tests begin with. They try the same cases in each run, so that a change is judged by
-/// nothing but itself, unless somebody wants others.
+/// The seed of property tests. It is fixed unless the environment sets it, so that runs are
+/// repeatable.
 const SEED: &str = "PROPTEST_RNG_SEED";
 
-/// A program of tests.
+/// Several times what the slowest test program takes on two busy cores.
+const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A test program.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) name: String,
-    /// Where cargo would run it.
+    /// Its working directory.
     dir: PathBuf,
     path: PathBuf,
 }
 
-/// Builds all of them, and the programs that they call. The unikernel's are among them: its image,
-/// which has to be built alone, isn't.
+/// Builds all test programs, and `outrider`. That includes the unikernel's unit tests, but not its
+/// image.
 pub(super) fn build() -> Result<Vec<Program>, Failure> {
     let mut command = cargo();
     command.args(["build", "--quiet", "--workspace", "--tests", "--bin", "outrider"]);
@@ -43,7 +47,7 @@ pub(super) fn build() -> Result<Vec<Program>, Failure> {
     Ok(programs)
 }
 
-/// The program of tests that a message of cargo tells of, if it does.
+/// The test program that a JSON message of cargo describes, if any.
 fn program(message: &str) -> Option<Program> {
     let message: Value = serde_json::from_str(message).ok()?;
     let is_test = message["profile"]["test"].as_bool()?;
@@ -59,53 +63,79 @@ impl Program {
         WAITING.contains(&self.name.as_str())
     }
 
-    /// Runs its tests whose names contain the filter, and prints what they say.
+    /// Runs its tests whose names contain the filter, and prints the results.
     pub(super) fn run(&self, filter: Option<&str>) -> Tally {
         let mut command = Command::new(&self.path);
         command.current_dir(&self.dir).env("CARGO_MANIFEST_DIR", &self.dir);
         if env::var_os(SEED).is_none() {
             command.env(SEED, "0");
         }
-        // Without `--show-output` nobody hears from a test that passes.
+        // Without `--show-output`, passing tests cannot report skips and counts.
         command.args(filter).args(["--quiet", "--show-output"]).stdin(Stdio::null());
         let mut tally = Tally::default();
-        let ended = match command.stderr(Stdio::inherit()).output() {
+        let (status, printed) = match run_within(&mut command, time_limit()) {
             Ok(ended) => ended,
             Err(error) => {
                 println!("{} can't be run: {error}", self.path.display());
                 return Tally { failed: 1, ..tally };
             }
         };
-        let printed = String::from_utf8_lossy(&ended.stdout);
         let mut listing = Listing::default();
         let shown = printed.lines().filter_map(|line| listing.read(line, &mut tally));
         let shown: Vec<String> = shown.collect();
-        // In one piece: others print, too.
+        // One call, because other lanes print too.
         println!("\ntests of {}\n{}", self.name, shown.join("\n"));
-        // Without a count of failed tests, it has not come to its end.
-        if !ended.status.success() && tally.failed == 0 {
-            println!("{} ended: {}", self.name, ended.status);
+        // A failure without a count of failed tests is a crash or a hang.
+        if !status.is_some_and(|status| status.success()) && tally.failed == 0 {
+            match status {
+                Some(status) => println!("{} ended: {status}", self.name),
+                None => println!("{} hangs: killed after {:?}", self.name, time_limit()),
+            }
             tally.failed = 1;
         }
         tally
     }
 }
 
-/// What the tests of one program print, line by line: how far they are, what those said that
-/// passed, what those said that failed, and the counts.
+/// The time after which a test program counts as hung. It grows with `OUTRIDER_TRIALS`.
+fn time_limit() -> Duration {
+    let trials = env::var("OUTRIDER_TRIALS").ok().and_then(|trials| trials.parse().ok());
+    TIME_LIMIT.saturating_mul(trials.unwrap_or(1).max(1))
+}
+
+/// Runs a program, and returns its exit status and standard output. The status is `None` if the
+/// program was killed at `limit`; the output then names the tests that were still running.
+fn run_within(command: &mut Command, limit: Duration) -> io::Result<(Option<ExitStatus>, String)> {
+    // A pipe would stay open for as long as any process that a test has left behind.
+    let output = tempfile::NamedTempFile::new()?;
+    let mut child = command.stdout(output.reopen()?).spawn()?;
+    let deadline = Instant::now() + limit;
+    let mut status = child.try_wait()?;
+    while status.is_none() && Instant::now() < deadline {
+        thread::sleep(POLL_INTERVAL);
+        status = child.try_wait()?;
+    }
+    if status.is_none() {
+        // Not waited for: a process that is blocked on a FUSE mount may never exit.
+        child.kill()?;
+    }
+    Ok((status, String::from_utf8_lossy(&fs::read(output.path())?).into_owned()))
+}
+
+/// A parser for a test program's output: progress, output of passed tests, output of failed tests,
+/// totals.
 #[derive(Debug, Default)]
 struct Listing {
-    /// It tells of tests that passed.
+    /// Inside the output of passed tests.
     of_passed: bool,
-    /// The one whose words these are, unless it is known to have been skipped.
+    /// The test whose output this is, unless it is already counted as skipped.
     test: Option<String>,
-    /// Tests that were skipped, which the counts have among those that passed.
+    /// Skipped tests, which the totals count as passed.
     skipped: u64,
 }
 
 impl Listing {
-    /// Takes the next line; answers what is to be shown. Of tests that passed, that is only what
-    /// they have counted, and which were skipped, and why.
+    /// Parses a line, and returns what to show. For passed tests, that is only counts and skips.
     fn read(&mut self, line: &str, tally: &mut Tally) -> Option<String> {
         if let Some(counts) = line.strip_prefix("test result:") {
             add_counts(counts, tally);
@@ -150,10 +180,21 @@ fn add_counts(counts: &str, tally: &mut Tally) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Listing, Tally, add_counts, program};
+    use super::{Listing, Tally, add_counts, program, run_within};
+    use std::process::Command;
+    use std::time::Duration;
 
     #[test]
-    fn programs_of_tests_are_found_in_what_cargo_says() {
+    fn hung_program_is_killed_at_the_limit() {
+        let mut hangs = Command::new("sleep");
+        assert_eq!(run_within(hangs.arg("600"), Duration::ZERO).unwrap().0, None);
+        let mut ends = Command::new("echo");
+        let (status, printed) = run_within(ends.arg("x"), Duration::from_secs(600)).unwrap();
+        assert!(status.unwrap().success() && printed == "x\n");
+    }
+
+    #[test]
+    fn test_programs_are_found_in_cargo_messages() {
         let message = |executable: &str, test: bool| {
             format!(
                 r#"{{"reason":"compiler-artifact","manifest_path":"/w/core/Cargo.toml",
@@ -177,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_says_it_was_skipped_did_not_pass() {
+    fn skipped_test_does_not_count_as_passed() {
         let printed = "\nrunning 5 tests\n...F.\n\nsuccesses:\n\n\
             ---- mounts stdout ----\nskipped: needs root\nskipped: needs ext4\n\n\
             ---- talks stdout ----\nsomething was skipped: needs nothing\n\n\
