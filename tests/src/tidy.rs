@@ -1,4 +1,5 @@
-//! Tidiness of the workspace's sources: what may import what, and what may stand in a file.
+//! Source rules of the workspace: which crates and modules may import which, and what a file may
+//! contain.
 //!
 //! ```text
 //! hal <- core <- {unikernel, hosted <- tests}         xtask depends on none of them
@@ -8,22 +9,22 @@
 //!   block <- btree <- {alloc, lsm} <- store <- {server, client}
 //!   server and client also use net, quorum, lock; check uses formats and trees only
 //!   pump uses everything, and alone the hal's device and network traits
-//!   no circle of files that import each other
+//!
+//! no import cycle between the files of a crate
 //! ```
 //!
 //! # Invariants
 //!
-//! * A rule is checked on what the compiler sees (comments and strings are blanked), and not in
-//!   test code where it says so.
-//! * A module of core that is in no rule is a finding: a new module gets its place here first.
+//! * Code rules are checked with comments and strings blanked. Some do not apply to tests.
+//! * A module of core that is in no rule is a finding, so a new module must be placed here.
 //!
-//! What this module deliberately doesn't know: types. It reads words, so it can be fooled on
-//! purpose.
+//! The rules match words and know no types, so they catch accidents only.
 
-mod circles;
-pub mod said_once;
+mod cycles;
+pub mod message_kinds;
+mod retired_words;
 
-use circles::Files;
+use cycles::Files;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -48,7 +49,7 @@ const CRATES: &[(&str, &[&str])] = &[
 const BASE: &[&str] =
     &["arena", "crc32c", "error", "indexed", "limits", "list", "mutant", "node", "quota"];
 const FORMATS: &[&str] = &["format"];
-const ON_CLIENTS: &[&str] = &["format", "roster"];
+const ON_CLIENTS: &[&str] = &["format", "client_index"];
 const ON_BLOCKS: &[&str] = &["format", "block"];
 const ON_TREES: &[&str] = &["format", "block", "btree"];
 const ON_LOGS: &[&str] = &["format", "block", "btree", "alloc", "lsm"];
@@ -69,7 +70,7 @@ const ON_ALL: &[&str] = &[
 /// The other modules of core, and which each may use besides [`BASE`].
 const MODULES: &[(&str, &[&str])] = &[
     ("format", &[]),
-    ("roster", FORMATS),
+    ("client_index", FORMATS),
     ("block", FORMATS),
     ("net", ON_CLIENTS),
     ("quorum", FORMATS),
@@ -87,11 +88,11 @@ const MODULES: &[(&str, &[&str])] = &[
     ("mkfs", &["format", "block", "btree", "alloc", "lsm", "store"]),
 ];
 
-/// Files of core that are compiled for tests only, although their names don't say so.
+/// Test-only files of core whose names do not show it.
 const FOR_TESTS: &[&str] =
     &["core/src/btree/rig.rs", "core/src/lock/model.rs", "core/src/mutant.rs"];
 
-/// Words that no code of core and hal contains outside tests, with what is wrong about them.
+/// Words that core and hal may not use outside tests, each with the reason.
 const NOT_IN_CORE: &[(&str, &str)] = &[
     ("RefCell", "interior mutability"),
     ("UnsafeCell", "interior mutability"),
@@ -105,7 +106,7 @@ const NOT_IN_CORE: &[(&str, &str)] = &[
 /// The hal's traits of devices and networks.
 const HAL_TRAITS: &[&str] = &["BlockDevice", "Network", "Stream", "Clock"];
 
-/// Where the word `unsafe` may stand.
+/// Files and folders that may use `unsafe`.
 const UNSAFE_IN: &[&str] = &[
     "core/src/arena.rs",
     "core/src/crc32c.rs",
@@ -119,11 +120,11 @@ const UNSAFE_IN: &[&str] = &[
     "tests/src/sim/region.rs",
 ];
 
-/// Notes to oneself, spelled so that this file doesn't contain them.
+/// Markers of unfinished work, spelled so that this file does not contain them.
 const MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
-/// Something untidy.
+/// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The file, from the workspace's root.
@@ -147,8 +148,8 @@ impl fmt::Display for Finding {
 /// When a file or directory can't be read.
 pub fn check_workspace(root: &Path) -> io::Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    let mut namings = said_once::Namings::default();
-    let mut core = Vec::new();
+    let mut kind_uses = message_kinds::KindUses::default();
+    let mut products = Vec::new();
     let mut dirs = vec![String::new()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(root.join(&dir))? {
@@ -159,37 +160,37 @@ pub fn check_workspace(root: &Path) -> io::Result<Vec<Finding>> {
                 if name != "target" && name != ".git" {
                     dirs.push(path);
                 }
-            } else if [".rs", ".toml", ".md"].iter().any(|end| name.ends_with(end)) {
+            } else if [".rs", ".toml", ".md", ".py", ".sh"].iter().any(|end| name.ends_with(end)) {
                 let text = String::from_utf8_lossy(&fs::read(entry.path())?).into_owned();
                 findings.extend(check_file(&path, &text));
-                namings.read(&path, &text);
-                core.extend(product_of_core(&path, &text).map(|code| (path, code)));
+                kind_uses.read(&path, &text);
+                products.extend(product_code(&path, &text).map(|code| (path, code)));
             }
         }
     }
-    findings.extend(namings.findings());
-    findings.extend(check_circles(core.iter().map(|(path, code)| (path.as_str(), code.as_str()))));
+    findings.extend(kind_uses.findings());
+    let products = products.iter().map(|(path, code)| (path.as_str(), code.as_str()));
+    findings.extend(check_cycles(products));
     findings.sort_by(|a, b| (&a.path, a.line).cmp(&(&b.path, b.line)));
     Ok(findings)
 }
 
-/// The code of a file of core, without comments and tests.
-fn product_of_core(path: &str, text: &str) -> Option<String> {
-    let is_product = path.starts_with("core/src/") && path.ends_with(".rs") && !is_test_path(path);
+/// The code of a source file without comments and tests, or `None` if it is a test file.
+fn product_code(path: &str, text: &str) -> Option<String> {
+    let is_product = path.contains("/src/") && path.ends_with(".rs") && !is_test_path(path);
     is_product.then(|| without_tests(&blank_comments_and_strings(text)).to_owned())
 }
 
-/// Checks that no files of core import each other in a circle: each given by its path and its code
-/// without comments and tests.
-pub fn check_circles<'t>(core: impl Iterator<Item = (&'t str, &'t str)>) -> Vec<Finding> {
+/// Finds import cycles. Each file is given by its path and its code without comments and tests.
+pub fn check_cycles<'t>(sources: impl Iterator<Item = (&'t str, &'t str)>) -> Vec<Finding> {
     let mut files = Files::default();
-    core.for_each(|(path, code)| files.add(path, code));
-    let finding = |circle: Vec<&str>| Finding {
-        path: circle[0].to_owned(),
+    sources.for_each(|(path, code)| files.add(path, code));
+    let finding = |cycle: Vec<&str>| Finding {
+        path: cycle[0].to_owned(),
         line: 0,
-        what: format!("a circle of {} files: {}", circle.len(), circle.join(", ")),
+        what: format!("import cycle of {} files: {}", cycle.len(), cycle.join(", ")),
     };
-    files.circles().into_iter().map(finding).collect()
+    files.cycles().into_iter().map(finding).collect()
 }
 
 /// Checks one file, given by its path from the workspace's root.
@@ -232,6 +233,9 @@ impl File<'_> {
             }
             if let Some(marker) = MARKERS.iter().find(|marker| words(line).any(|w| w == **marker)) {
                 self.find(index + 1, format!("{marker}: do it, or write down why not"));
+            }
+            for what in retired_words::find(self.path, line) {
+                self.find(index + 1, what);
             }
             // A row of a table in a document can't be broken.
             let row = line.trim_start().trim_start_matches(['/', '!']).starts_with(" |");
@@ -330,7 +334,7 @@ impl File<'_> {
         let uses = names_after(product, "crate::").into_iter().chain(names_after(product, &up));
         let uses: Vec<(usize, &str)> = uses.collect();
         for (at, name) in uses {
-            // The macro stands at the crate's root, and belongs to the formats.
+            // The macro is exported at the crate's root, but belongs to `format`.
             let used = if name == "record" { "format" } else { name };
             let is_module = BASE.contains(&used) || MODULES.iter().any(|(name, _)| *name == used);
             let fine = used == module || may.contains(&used) || BASE.contains(&used);

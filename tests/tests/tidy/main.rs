@@ -1,18 +1,18 @@
-//! The workspace is tidy, and the rules that say so find what they are for.
+//! The workspace follows the source rules, and each rule finds its violations.
 
-use outrider_tests::tidy::said_once::Namings;
-use outrider_tests::tidy::{check_circles, check_file, check_workspace};
+use outrider_tests::tidy::message_kinds::KindUses;
+use outrider_tests::tidy::{check_cycles, check_file, check_workspace};
 use std::path::Path;
 
 #[test]
-fn the_workspace_is_tidy() {
+fn workspace_is_tidy() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let findings = check_workspace(root).unwrap();
     let list: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{} findings:\n{}", list.len(), list.join("\n"));
 }
 
-/// What is found in a file of this path whose code, below a module doc, is this.
+/// The findings for a file at `path` that has a module doc followed by `code`.
 fn found(path: &str, code: &str) -> Vec<(usize, String)> {
     let findings = check_file(path, &format!("//! Doc.\n{code}"));
     findings.into_iter().map(|finding| (finding.line, finding.what)).collect()
@@ -95,7 +95,7 @@ fn only_the_pump_knows_devices() {
 }
 
 #[test]
-fn core_allocates_nothing_hides_nothing_and_waits_for_nothing() {
+fn core_has_no_allocation_interior_mutability_or_async() {
     for code in [
         "use std::fmt;",
         "extern crate alloc;",
@@ -149,49 +149,55 @@ fn files_are_plain_and_short() {
 #[test]
 fn a_kind_of_message_is_not_listed_everywhere() {
     let found = |lines: usize, path: &str| {
-        let mut namings = Namings::default();
+        let mut uses = KindUses::default();
         let table = "messages! {\n    Waits = 13, ONE, (skip: u64) -> ();\n}";
-        namings.read("core/src/format/wire/message.rs", table);
-        namings.read(path, &"        Kind::Waits | Kind::Other => {}\n".repeat(lines));
-        namings.findings().into_iter().map(|finding| finding.line).collect::<Vec<_>>()
+        uses.read("core/src/format/wire/message.rs", table);
+        uses.read(path, &"        Kind::Waits | Kind::Other => {}\n".repeat(lines));
+        uses.findings().into_iter().map(|finding| finding.line).collect::<Vec<_>>()
     };
     assert_eq!(found(8, "core/src/server.rs"), [0; 0]);
     assert_eq!(found(9, "core/src/server.rs"), [2]);
     assert_eq!(found(9, "core/src/server/tests.rs"), [0; 0]);
 }
 
-/// A file beside this one that no program has as a module would never run.
+/// A test file that its parent module does not declare would never run.
 #[test]
-fn no_file_of_tests_is_forgotten() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-    let programs = ["simulated", "real", "tidy"];
-    let read = |name: &str| std::fs::read_to_string(dir.join(name).with_extension("rs")).unwrap();
-    let modules = programs.map(read).concat();
-    for entry in std::fs::read_dir(&dir).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_stem().unwrap().to_str().unwrap();
-        let is_ours = path.extension().is_none() || programs.contains(&name);
-        assert!(is_ours || modules.contains(&format!("\nmod {name};\n")), "{}", path.display());
+fn every_test_file_is_a_module() {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let mut dirs = ["simulated", "real", "tidy"].map(|program| tests.join(program)).to_vec();
+    while let Some(dir) = dirs.pop() {
+        let parent = [dir.join("main.rs"), dir.with_extension("rs")];
+        let parent = parent.iter().find_map(|path| std::fs::read_to_string(path).ok()).unwrap();
+        for entry in std::fs::read_dir(&dir).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            let is_declared = name == "main" || parent.contains(&format!("mod {name};\n"));
+            assert!(is_declared, "{}", path.display());
+            dirs.extend(path.is_dir().then_some(path));
+        }
     }
 }
 
 #[test]
-fn files_of_core_import_each_other_in_no_circle() {
-    let circles = |files: &[(&'static str, &'static str)]| -> Vec<String> {
-        let found = check_circles(files.iter().map(|(path, code)| (*path, *code)));
+fn import_cycles_are_found() {
+    let cycles = |files: &[(&'static str, &'static str)]| -> Vec<String> {
+        let found = check_cycles(files.iter().map(|(path, code)| (*path, *code)));
         found.into_iter().map(|finding| finding.what).collect()
     };
     let b = ("core/src/a/b.rs", "use super::c::C;\npub struct B;");
     let c = ("core/src/a/c.rs", "fn f() { super::b::g() }");
-    assert_eq!(circles(&[b, c]), ["a circle of 2 files: core/src/a/b.rs, core/src/a/c.rs"]);
-    // Also through a third, a group, and a module above that hands the name on.
+    assert_eq!(cycles(&[b, c]), ["import cycle of 2 files: core/src/a/b.rs, core/src/a/c.rs"]);
+    // Every crate is checked, and modules of different crates are kept apart.
+    let (hosted_b, hosted_c) = (("hosted/src/a/b.rs", b.1), ("hosted/src/a/c.rs", c.1));
+    assert_eq!((cycles(&[hosted_b, hosted_c]).len(), cycles(&[b, hosted_c]).len()), (1, 0));
+    // A cycle through a third file, a braced group and a re-export.
     let face = ("core/src/a.rs", "mod b;\nmod c;\npub use self::b::{B, g};\nuse b::h;");
     let c = ("core/src/a/c.rs", "use crate::{d::{self, D}, e};");
     let d = ("core/src/d.rs", "use crate::{\n    e,\n    a::B,\n};");
-    let three = "a circle of 3 files: core/src/a/b.rs, core/src/a/c.rs, core/src/d.rs";
-    assert_eq!(circles(&[face, b, c, d]), [three]);
-    // A module is the face of those below it, and names alone tie nobody.
+    let three = "import cycle of 3 files: core/src/a/b.rs, core/src/a/c.rs, core/src/d.rs";
+    assert_eq!(cycles(&[face, b, c, d]), [three]);
+    // Neither a module's use of its submodules nor an equal name makes a cycle.
     let c = ("core/src/a/c.rs", "use super::A;\nuse core::fmt;\nuse crate::d::D;");
     let d = ("core/src/d.rs", "use crate::e::b;\nmacro_rules! m { () => { $crate::a::c::f() } }");
-    assert_eq!(circles(&[face, b, c, d]), Vec::<String>::new());
+    assert_eq!(cycles(&[face, b, c, d]), Vec::<String>::new());
 }

@@ -1,21 +1,16 @@
-//! Circles among the files of core: files that import each other, directly or through others.
+//! Import cycles: files of one crate that import each other, directly or through other files.
 //!
-//! # Invariants
-//!
-//! * A file imports the one that defines what it names, also where a module above that hands the
-//!   name on.
-//! * What a file takes from the modules below it is no import: it is their face, and parts of one
-//!   type may stand there.
-//!
-//! What this module deliberately doesn't know: tests, which may name anything.
+//! * A name that is re-exported counts as imported from the file that defines it.
+//! * A module's use of its own submodules is not an import, so one type may span them.
+//! * Tests are not checked.
 
 use super::starts_path;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A module's path from the crate's root, in names.
+/// A module's path, starting with the folder of its package.
 type Module<'t> = Vec<&'t str>;
 
-/// The files of core, each a module.
+/// Source files by module.
 #[derive(Debug, Default)]
 pub(super) struct Files<'t> {
     modules: BTreeMap<Module<'t>, File<'t>>,
@@ -24,19 +19,23 @@ pub(super) struct Files<'t> {
 #[derive(Debug)]
 struct File<'t> {
     path: &'t str,
-    /// All that it names by a path, from the crate's root.
+    /// The absolute paths that the file uses.
     named: Vec<Module<'t>>,
-    /// Names that it hands on, and what they stand for.
-    handed_on: BTreeMap<&'t str, Module<'t>>,
+    /// The file's `pub use` items, and their targets.
+    reexports: BTreeMap<&'t str, Module<'t>>,
 }
 
 impl<'t> Files<'t> {
-    /// Adds a file of core's sources: its path from the workspace's root, and its code without
-    /// comments and tests.
+    /// Adds a source file: its path from the workspace's root, and its code without comments and
+    /// tests.
     pub(super) fn add(&mut self, path: &'t str, code: &'t str) {
-        let inner = path.trim_start_matches("core/src/").trim_end_matches(".rs");
-        let module: Module<'t> = inner.split('/').filter(|name| *name != "lib").collect();
-        let mut file = File { path, named: Vec::new(), handed_on: BTreeMap::new() };
+        let (package, inner) =
+            path.trim_end_matches(".rs").split_once("/src/").unwrap_or(("", path));
+        let mut module: Module<'t> = vec![package];
+        module.extend(inner.split('/').filter(|name| !["lib", "main", "mod"].contains(name)));
+        // Each program in `src/bin` is a crate of its own.
+        let crate_root = module[..if inner.starts_with("bin/") { 3 } else { 1 }].to_vec();
+        let mut file = File { path, named: Vec::new(), reexports: BTreeMap::new() };
         for (at, _) in code.match_indices("::") {
             let start = code[..at].rfind(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
             let start = start.map_or(0, |before| before + 1);
@@ -45,7 +44,7 @@ impl<'t> Files<'t> {
                 continue;
             }
             let from = match root {
-                "crate" => Vec::new(),
+                "crate" => crate_root.clone(),
                 "self" => module.clone(),
                 "super" => module[..module.len().saturating_sub(1)].to_vec(),
                 _ => continue,
@@ -56,22 +55,23 @@ impl<'t> Files<'t> {
             let statement = before.rfind([';', '}', ']']).map_or(before, |end| &before[end + 1..]);
             if statement.trim_start().starts_with("pub") && statement.trim_end().ends_with("use") {
                 for named in &file.named[first..] {
-                    file.handed_on.extend(named.last().map(|name| (*name, named.clone())));
+                    file.reexports.extend(named.last().map(|name| (*name, named.clone())));
                 }
             }
         }
+        // A library and a program share the root of their package, which is in no cycle.
         self.modules.insert(module, file);
     }
 
     /// The module that defines what this path names.
     fn defining(&self, named: &[&'t str]) -> Option<&Module<'t>> {
         let mut named = named.to_vec();
-        // Names are handed on a few times at the most, and never in a circle that compiles.
+        // Chains of re-exports are short, and a cycle of them does not compile.
         for _ in 0..8 {
             let depth = (0..=named.len()).rev();
             let mut modules = depth.filter_map(|end| self.modules.get_key_value(&named[..end]));
             let (module, file) = modules.next()?;
-            let next = named.get(module.len()).and_then(|name| file.handed_on.get(name));
+            let next = named.get(module.len()).and_then(|name| file.reexports.get(name));
             match next {
                 Some(next) if next.len() > module.len() => named = next.clone(),
                 _ => return Some(module),
@@ -80,19 +80,19 @@ impl<'t> Files<'t> {
         None
     }
 
-    /// Who imports whom.
+    /// The modules that each module imports.
     fn imports(&self) -> BTreeMap<&Module<'t>, BTreeSet<&Module<'t>>> {
         let of = |module: &Module<'t>, file: &File<'t>| {
             let used = file.named.iter().filter_map(|named| self.defining(named));
-            let is_import = |used: &&Module<'t>| !used.starts_with(module) && !used.is_empty();
+            let is_import = |used: &&Module<'t>| !used.starts_with(module) && used.len() > 1;
             used.filter(is_import).collect()
         };
         self.modules.iter().map(|(module, file)| (module, of(module, file))).collect()
     }
 
-    /// The circles: each the paths of its files, in order.
+    /// The cycles, each as the sorted paths of its files.
     #[must_use]
-    pub(super) fn circles(&self) -> Vec<Vec<&'t str>> {
+    pub(super) fn cycles(&self) -> Vec<Vec<&'t str>> {
         let imports = self.imports();
         let reached = |from: &Module<'t>| {
             let mut reached = BTreeSet::new();
@@ -105,16 +105,16 @@ impl<'t> Files<'t> {
             reached
         };
         let reached: BTreeMap<_, _> = imports.keys().map(|from| (*from, reached(from))).collect();
-        let circle = |(from, to): (&&Module<'t>, &BTreeSet<&Module<'t>>)| {
+        let cycle = |(from, to): (&&Module<'t>, &BTreeSet<&Module<'t>>)| {
             let back = to.iter().filter(|module| reached[**module].contains(*from));
             back.map(|module| self.modules[*module].path).collect::<Vec<_>>()
         };
-        let circles: BTreeSet<_> = reached.iter().map(circle).collect();
-        circles.into_iter().filter(|circle| !circle.is_empty()).collect()
+        let cycles: BTreeSet<_> = reached.iter().map(cycle).collect();
+        cycles.into_iter().filter(|cycle| !cycle.is_empty()).collect()
     }
 }
 
-/// Reads the rest of a path, with all branches of a braced group; answers what stands behind it.
+/// Parses the rest of a path, with all branches of a braced group. Returns the text after it.
 fn tree<'t>(text: &'t str, from: &[&'t str], named: &mut Vec<Module<'t>>) -> &'t str {
     let mut at = from.to_vec();
     let mut text = text.trim_start();

@@ -1,35 +1,33 @@
-//! A kind of message is declared once, and named by those who ask it, handle it and answer it.
-//!
-//! What this module deliberately doesn't know: why somebody names a kind.
+//! A message kind is declared once, and named only by its sender and its handler.
 
 use super::{Finding, blank_comments_and_strings, is_test_path, line_of, without_tests, words};
 use std::collections::BTreeSet;
 
-/// Where the table of all kinds is.
+/// The file with the table of all kinds.
 const TABLE: &str = "core/src/format/wire/message.rs";
 
-/// The sets that have a name for every kind.
+/// The enums that have a variant for every kind.
 const SETS: &[&str] =
     &["Kind::", "ClientRequest::", "ServerAnswer::", "ServerRequest::", "ClientAnswer::"];
 
-/// Lines that name a kind, and files with such lines, at the most. These numbers only fall: where
-/// every kind is listed, a column is missing in the table.
+/// Maximum number of lines, and of files, that name one kind. Do not raise them: a `match` over
+/// every kind means that the table lacks a column.
 const LINES_MAX: usize = 8;
 const FILES_MAX: usize = 4;
 
-/// The kinds that more places have to do with, and their own numbers, which only fall too.
+/// Kinds with higher limits. Do not raise these either.
 const MORE: &[(&str, usize, usize)] =
     &[("Transaction", 10, 5), ("Loan", 11, 5), ("Compacted", 10, 4)];
 
-/// The kinds in the table, and where the product names what could be one.
+/// The declared kinds, and the places in the product that name one.
 #[derive(Default)]
-pub struct Namings {
+pub struct KindUses {
     kinds: Vec<(usize, String)>,
     /// The name, the file, the line.
     lines: BTreeSet<(String, String, usize)>,
 }
 
-impl Namings {
+impl KindUses {
     /// Reads a file, given by its path from the workspace's root.
     pub fn read(&mut self, path: &str, text: &str) {
         let is_product = ["core/src/", "hosted/src/", "unikernel/src/"];
