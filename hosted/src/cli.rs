@@ -65,8 +65,9 @@ pub(crate) enum Command {
     WalkInodes(walk_inodes::Options),
     Changes(changes::Options),
     InoPath(ino_path::Options),
-    #[command(hide = true)]
-    Witness(watchdog::Options),
+    // A running daemon of version 0.1 may start this program under the alias.
+    #[command(hide = true, alias = "witness")]
+    Watchdog(watchdog::Options),
     Completions(man_pages::CompletionsOptions),
     Man(man_pages::ManOptions),
 }
@@ -123,7 +124,7 @@ impl Command {
             | Command::WalkInodes(_)
             | Command::Changes(_)
             | Command::InoPath(_)
-            | Command::Witness(_)
+            | Command::Watchdog(_)
             | Command::Completions(_)
             | Command::Man(_) => None,
         }
@@ -160,7 +161,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::WalkInodes(options) => walk_inodes::run(&options).map(|()| 0),
         Command::Changes(options) => changes::run(&options).map(|()| 0),
         Command::InoPath(options) => ino_path::run(&options).map(|()| 0),
-        Command::Witness(options) => watchdog::run(&options).map(|()| 0),
+        Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
         Command::Man(options) => man_pages::man(&options).map(|()| 0),
     }

@@ -5,6 +5,8 @@ pub(crate) mod exit_report;
 pub(crate) mod fence;
 pub(crate) mod metrics_exporter;
 pub(crate) mod metrics_http;
+pub(crate) mod mount;
+pub(crate) mod server;
 pub(crate) mod shutdown;
 pub(crate) mod snapshot;
 pub(crate) mod superblock;

@@ -1,4 +1,4 @@
-//! Readers for Linux interfaces that describe other processes.
+//! Linux interfaces: logging, signals, `/proc`, the mount table and the identity of this host.
 
 pub mod calls;
 pub mod escape;

@@ -4,7 +4,7 @@
 //!
 //! * No request is sent to a mount, so the command does not hang when the mount does.
 
-use super::Failure;
+use crate::failure::Failure;
 use crate::volume::device::system;
 use clap::Args;
 use outrider_hosted::sys::log::Directives;
@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 /// are at debug level. Only root and the owner of a process can change its filter.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A path in a mount, for that mount and the server beside it. Or a device, for all its mounts
-    /// and servers on this host.
+    /// A path in a mount, for that mount and its embedded server. Or a device, for all its
+    /// mounts and servers on this host.
     pub(super) path: PathBuf,
-    /// The change. Without it, the current filter is shown.
+    /// New filter. Without it, the current filter is shown.
     #[arg(value_parser = Directives::parse)]
     filter: Option<Directives>,
 }
@@ -58,9 +58,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("; "))) }
 }
 
-/// The daemons that the path stands for.
+/// The daemons that the path selects.
 fn select(path: &Path) -> io::Result<Vec<Daemon>> {
-    let (table, mut daemons) = (mounts()?, Daemon::all()?);
+    let (table, mut daemons) = (mounts()?, Daemon::all());
     let path = resolve(&table, path)?;
     let Some(mount) = over(&table, &path).filter(|mount| mount.is_outrider()) else {
         let device = device_id(&path)?;

@@ -5,7 +5,7 @@ use outrider_hosted::sys::log::{self, Directives, Level};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LogOptions {
-    /// Also log routine events: clients that come and go, and each step of an election.
+    /// Also log routine events: clients that join and leave, and each step of an election.
     #[arg(short, long, conflicts_with = "quiet")]
     verbose: bool,
     /// Log only warnings and errors.

@@ -11,10 +11,10 @@ mod verdict;
 
 use super::output;
 use super::print::journal;
-use super::server::IoLifetime;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::Answer;
 use crate::admin::local_mounts;
+use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
 use crate::volume::device::Image;
 use crate::volume::journals;

@@ -7,8 +7,7 @@
 //!   the daemon's: the volume is still in use, as after unmounting a bind mount.
 //! * If the daemon cannot be seen from here, the changes are made durable before the unmount.
 
-use super::mount::LEFT;
-use crate::daemon::exit_report::LastWord;
+use crate::daemon::exit_report::{LEFT, LastWord};
 use crate::failure::Failure;
 use crate::volume::device::system;
 use clap::Args;

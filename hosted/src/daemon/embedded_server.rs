@@ -1,237 +1,235 @@
-//! The server beside a mount that is a voter: started, looked after, and let go.
+//! Supervision of a mount's embedded server: start, restart and release.
 //!
 //! ```text
 //!   mount                                      outrider server --attached
-//!     |  starts it; its standard input is open  |
+//!     |  starts it; keeps its stdin open         |
 //!     |----------------------------------------->|
-//!     |            ready, or failed WHY           |  it takes part in the elections
+//!     |            READY, or FAILED reason       |  it has joined the quorum
 //!     |<-----------------------------------------|
-//!     |          left (the mount is gone,         |  it lets go: at once if another voter
-//!     |           in good order)                  |  writes or nobody needs it
+//!     |            LEFT (the client has left     |  it releases its slot: at once if another
+//!     |            the volume cleanly)           |  server is running or no client needs it
 //!     |----------------------------------------->|
-//!     |            stays, or its end              |
+//!     |            STAYS, or its exit            |
 //!     |<-----------------------------------------|
 //! ```
 //!
 //! # Invariants
 //!
-//! * The server is a process of its own. What ends it, its witness first of all, doesn't end the
-//!   mount, which has changes that nobody else has; and who doesn't lead for want of processor time
-//!   may mount on.
-//! * However the mount ends, its server notices the end of its standard input, and ends.
-//! * A server that ends by itself is started again, after a pause that grows. One that ends before
-//!   it has taken part for the first time is a reason not to mount.
-//!
-//! What this module deliberately doesn't know: what a server does, and what the mount does.
+//! * The server is a separate process. If it is killed, for example by its watchdog when it is
+//!   starved of CPU time, the mount and its unsynced changes survive.
+//! * However the mount ends, the server sees the end of its standard input, and exits.
+//! * A server that exits by itself is restarted, with exponential backoff. If the first one exits
+//!   before it has joined the quorum, the mount fails.
 
-use crate::cli::server::{FAILED, LEFT, READY, STAYS};
 use outrider_core::format::quorum::Slot;
 use outrider_hosted::platform::wait::Bell;
-use outrider_hosted::sys::report::{hand_on, warn};
+use outrider_hosted::sync::{locked, unpoisoned};
+use outrider_hosted::sys::log::{pass_filter_to, warn};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-/// The pause before a server is started again, at first and at most.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Line from the server: it has joined the quorum.
+pub(super) const READY: &str = "ready";
+/// Start of a line from the server: it exits for the reason that follows.
+pub(super) const FAILED: &str = "failed ";
+/// Line from the server: the mount has left, and other clients still need the server.
+pub(super) const STAYS: &str = "stays";
+/// Byte from the mount: it has left the volume cleanly. End of input without it means that the
+/// mount has died.
+pub(super) const LEFT: u8 = b'L';
 
-/// How servers of this mount are started.
-struct Recipe {
-    device: PathBuf,
-    settings: Settings,
-}
+const RESTART_DELAY_MIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// How a mount's server is to run.
+/// The options of an embedded server.
 pub(crate) struct Settings {
     pub(crate) slot: Slot,
-    pub(crate) witness: bool,
-    /// Nobody sees its standard error.
-    pub(crate) logs: bool,
-    /// The program that evicted mounts are cut off by.
+    pub(crate) watchdog: bool,
+    /// Log to the system log instead of standard error.
+    pub(crate) system_log: bool,
+    /// The fencing program.
     pub(crate) fence: Option<PathBuf>,
 }
 
-/// How the server stands.
+/// The state of an embedded server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Stand {
-    /// It has not taken part yet.
+pub(crate) enum ServerState {
+    /// It has not joined the quorum yet.
     Starting,
-    /// It has, or another before it.
+    /// It, or an earlier process, has joined the quorum.
     Ready,
-    /// It never did, for this reason.
+    /// It never joined, for this reason.
     Failed(String),
-    /// The mount has left, and it stays as long as others need it.
-    Stays,
-    /// The mount has left, and it has ended.
-    Over,
+    /// The mount has left, and the server stays while other clients need it.
+    Staying,
+    /// The mount has left, and the server has exited.
+    Exited,
 }
 
 struct State {
-    stand: Stand,
-    /// Open as long as the mount is there.
+    server: ServerState,
+    /// Open until the server is released.
     stdin: Option<ChildStdin>,
-    /// The mount has left, or never came to be.
-    ending: bool,
+    /// The mount has left or has failed, so the server is not restarted.
+    released: bool,
 }
 
 struct Shared {
-    recipe: Recipe,
+    device: PathBuf,
+    settings: Settings,
     state: Mutex<State>,
-    ended: Condvar,
-    /// Rings when it stands otherwise than before.
-    bell: Bell,
+    /// Signalled when `released` is set.
+    on_release: Condvar,
+    /// Rung when `server` changes.
+    waker: Bell,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn server_state(&self) -> ServerState {
+        locked(&self.state).server.clone()
     }
 
-    fn stands(&self, stand: Stand) {
-        self.lock().stand = stand;
-        self.bell.ring();
+    fn set_server_state(&self, server: ServerState) {
+        locked(&self.state).server = server;
+        self.waker.ring();
     }
 
-    /// Starts another server after a pause; none if the mount has gone.
-    fn start_again(&self, pause: Duration) -> Option<(Child, ChildStdout)> {
-        let slot = self.recipe.settings.slot;
-        let mut state = self.lock();
+    /// Starts a new server after the delay. Returns `None` once the server is released.
+    fn restart(&self, delay: Duration) -> Option<(Child, ChildStdout)> {
+        let slot = self.settings.slot;
+        let mut state = locked(&self.state);
         state.stdin = None;
-        while !state.ending {
-            warn(&format!("slot {slot}: its server has ended; another starts in {pause:?}"));
-            let waited = self.ended.wait_timeout_while(state, pause, |state| !state.ending);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            if state.ending {
+        while !state.released {
+            warn(&format!("slot {slot}: embedded server exited; restarting it in {delay:?}"));
+            let waited = self.on_release.wait_timeout_while(state, delay, |state| !state.released);
+            state = unpoisoned(waited).0;
+            if state.released {
                 break;
             }
-            match self.recipe.start() {
+            match spawn(&self.device, &self.settings) {
                 Ok((child, stdin, stdout)) => {
                     state.stdin = Some(stdin);
                     return Some((child, stdout));
                 }
-                Err(error) => warn(&format!("slot {slot}: no server can be started: {error}")),
+                Err(error) => warn(&format!("slot {slot}: cannot restart the server: {error}")),
             }
         }
         None
     }
 }
 
-/// A mount's server, which a thread looks after.
-pub(crate) struct Voter {
+/// A mount's server process, supervised by a thread.
+pub(crate) struct EmbeddedServer {
     shared: Arc<Shared>,
 }
 
-impl Voter {
-    /// Starts it. The bell rings when it stands otherwise than before.
-    pub(crate) fn start(device: &Path, settings: Settings, bell: Bell) -> io::Result<Voter> {
-        let recipe = Recipe { device: std::path::absolute(device)?, settings };
-        let (child, stdin, stdout) = recipe.start()?;
-        let state = State { stand: Stand::Starting, stdin: Some(stdin), ending: false };
-        let shared =
-            Arc::new(Shared { recipe, state: Mutex::new(state), ended: Condvar::new(), bell });
-        let thread = std::thread::Builder::new().name("voter".to_owned());
-        let theirs = Arc::clone(&shared);
-        thread.spawn(move || look_after(&theirs, child, stdout))?;
-        Ok(Voter { shared })
+impl EmbeddedServer {
+    /// Starts the server. `waker` is rung whenever its [state](Self::state) changes.
+    pub(crate) fn start(
+        device: &Path,
+        settings: Settings,
+        waker: Bell,
+    ) -> io::Result<EmbeddedServer> {
+        let device = std::path::absolute(device)?;
+        let (child, stdin, stdout) = spawn(&device, &settings)?;
+        let state = State { server: ServerState::Starting, stdin: Some(stdin), released: false };
+        let (state, on_release) = (Mutex::new(state), Condvar::new());
+        let shared = Arc::new(Shared { device, settings, state, on_release, waker });
+        let thread = std::thread::Builder::new().name("supervisor".to_owned());
+        let supervised = Arc::clone(&shared);
+        thread.spawn(move || supervise(&supervised, child, stdout))?;
+        Ok(EmbeddedServer { shared })
     }
 
-    /// How it stands.
-    pub(crate) fn stand(&self) -> Stand {
-        self.shared.lock().stand.clone()
+    pub(crate) fn state(&self) -> ServerState {
+        self.shared.server_state()
     }
 
-    /// Says that the mount is gone; in good order, so that it may stay if others need it. It then
-    /// [stands](Self::stand) as over, or stays, in a while.
-    pub(crate) fn let_go(&self, in_order: bool) {
-        let mut state = self.shared.lock();
-        state.ending = true;
+    /// Reports the end of the mount. After a clean end, the server may stay for other clients. Its
+    /// state soon becomes [`ServerState::Exited`] or [`ServerState::Staying`].
+    pub(crate) fn release(&self, is_clean: bool) {
+        let mut state = locked(&self.shared.state);
+        state.released = true;
         if let Some(mut stdin) = state.stdin.take()
-            && in_order
+            && is_clean
         {
-            // Who is gone has ended.
+            // Fails only if the server has exited already.
             let _ = stdin.write_all(&[LEFT]);
         }
         drop(state);
-        self.shared.ended.notify_all();
+        self.shared.on_release.notify_all();
     }
 }
 
-impl Drop for Voter {
-    /// Who is not waited for ends all the same.
+impl Drop for EmbeddedServer {
+    /// The server exits even if the mount does not wait for it.
     fn drop(&mut self) {
-        self.let_go(false);
+        self.release(false);
     }
 }
 
-impl Recipe {
-    fn start(&self) -> io::Result<(Child, ChildStdin, ChildStdout)> {
-        let Settings { slot, witness, logs, fence } = &self.settings;
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("outrider").args(["server", "--attached"]);
-        command.args(["--slot", &slot.to_string()]);
-        hand_on(&mut command);
-        if !witness {
-            command.arg("--no-witness");
-        }
-        if *logs {
-            command.arg("--log").stderr(Stdio::null());
-        }
-        if let Some(program) = fence {
-            command.arg("--fence").arg(program);
-        }
-        command.arg("--").arg(&self.device).stdin(Stdio::piped()).stdout(Stdio::piped());
-        // What is typed at the terminal is for the mount, which then lets go of its server.
-        let mut child = command.process_group(0).spawn()?;
-        let stdin = child.stdin.take().expect("it was asked for");
-        let stdout = child.stdout.take().expect("it was asked for");
-        Ok((child, stdin, stdout))
+fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, ChildStdin, ChildStdout)> {
+    let Settings { slot, watchdog, system_log, fence } = settings;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("outrider").args(["server", "--attached"]);
+    command.args(["--slot", &slot.to_string()]);
+    pass_filter_to(&mut command);
+    if !watchdog {
+        command.arg("--no-watchdog");
     }
+    if *system_log {
+        command.arg("--log").stderr(Stdio::null());
+    }
+    if let Some(program) = fence {
+        command.arg("--fence").arg(program);
+    }
+    command.arg("--").arg(device).stdin(Stdio::piped()).stdout(Stdio::piped());
+    // Signals from the terminal are for the mount, which then releases its server.
+    let mut child = command.process_group(0).spawn()?;
+    let stdin = child.stdin.take().expect("standard input is piped");
+    let stdout = child.stdout.take().expect("standard output is piped");
+    Ok((child, stdin, stdout))
 }
 
-/// Hears what servers say, and starts them again, until the mount has left and the last has ended.
-fn look_after(shared: &Shared, mut child: Child, mut stdout: ChildStdout) {
-    let mut pause = PAUSE;
+/// Reads each server's output and restarts it, until it is released and has exited.
+fn supervise(shared: &Shared, mut child: Child, mut stdout: ChildStdout) {
+    let mut delay = RESTART_DELAY_MIN;
     loop {
-        let was_ready = hear(shared, stdout);
+        let was_ready = read_output(shared, stdout);
         let status = child.wait();
-        let stand = shared.lock().stand.clone();
-        if matches!(stand, Stand::Starting | Stand::Failed(_)) {
-            let status = status.map_or("unknown".to_owned(), |status| status.to_string());
-            let what =
-                format!("the server of slot {} has ended: {status}", shared.recipe.settings.slot);
-            if stand == Stand::Starting {
-                shared.stands(Stand::Failed(what));
+        match shared.server_state() {
+            ServerState::Starting => {
+                let status = status.map_or("unknown".to_owned(), |status| status.to_string());
+                let what = format!("the server of slot {} exited: {status}", shared.settings.slot);
+                return shared.set_server_state(ServerState::Failed(what));
             }
-            return;
+            ServerState::Failed(_) => return,
+            ServerState::Ready | ServerState::Staying | ServerState::Exited => {}
         }
-        pause = if was_ready { PAUSE } else { (pause * 2).min(PAUSE_MAX) };
-        match shared.start_again(pause) {
+        delay = if was_ready { RESTART_DELAY_MIN } else { (delay * 2).min(RESTART_DELAY_MAX) };
+        match shared.restart(delay) {
             Some(next) => (child, stdout) = next,
-            None => {
-                shared.stands(Stand::Over);
-                return;
-            }
+            None => return shared.set_server_state(ServerState::Exited),
         }
     }
 }
 
-/// Hears a server until it closes its standard output; whether it took part.
-fn hear(shared: &Shared, stdout: ChildStdout) -> bool {
+/// Reads until the server closes its standard output. Returns whether it joined the quorum.
+fn read_output(shared: &Shared, stdout: ChildStdout) -> bool {
     let mut was_ready = false;
     for line in BufReader::new(stdout).lines().map_while(Result::ok) {
         if line == READY {
             was_ready = true;
-            shared.stands(Stand::Ready);
+            shared.set_server_state(ServerState::Ready);
         } else if line == STAYS {
-            shared.stands(Stand::Stays);
+            shared.set_server_state(ServerState::Staying);
         } else if let Some(why) = line.strip_prefix(FAILED) {
-            let first = shared.lock().stand == Stand::Starting;
-            match first {
-                true => shared.stands(Stand::Failed(why.to_owned())),
+            match shared.server_state() == ServerState::Starting {
+                true => shared.set_server_state(ServerState::Failed(why.to_owned())),
                 false => warn(why),
             }
         }

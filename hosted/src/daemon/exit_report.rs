@@ -7,14 +7,17 @@
 //! What this module deliberately doesn't know: what is said.
 
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::procfs::{Process, memfd_target};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::Path;
 
 /// What the file is called among those that a process has open.
 const NAME: &str = "outrider-last-word";
+
+/// The report of a client that has left the volume: nothing is lost.
+pub(crate) const LEFT: &str = "left";
 
 /// The last word of this process, or of another one.
 #[derive(Debug)]
@@ -42,10 +45,8 @@ impl LastWord {
     /// That of another process. None if it has none, or this user may not hear it.
     #[must_use]
     pub(crate) fn of(process: Pid) -> Option<LastWord> {
-        let open = fs::read_dir(format!("/proc/{}/fd", process.as_raw_pid())).ok()?;
-        let shown = format!("/memfd:{NAME} (deleted)");
-        let is_it = |path: &Path| fs::read_link(path).is_ok_and(|file| file == Path::new(&shown));
-        let path = open.flatten().map(|entry| entry.path()).find(|path| is_it(path))?;
+        let process = Process::listed(process.as_raw_pid().cast_unsigned());
+        let (path, _) = process.descriptors().find(|(_, target)| *target == memfd_target(NAME))?;
         File::open(path).ok().map(LastWord)
     }
 

@@ -1,4 +1,4 @@
-//! Fencing: a program of the operator's cuts hosts off from the device, and says whether they are.
+//! FenceQueue: a program of the operator's cuts hosts off from the device, and says whether they are.
 //!
 //! The program is run for one client at a time, which has been evicted already. It gets who that is
 //! in its environment:
@@ -9,14 +9,14 @@
 //! | `OUTRIDER_HOST_ID`, `OUTRIDER_BOOT_ID` | where it ran, 32 hexadecimal digits each |
 //! | `OUTRIDER_OWN_BOOT` | 1 if that is the very boot that the program runs in, else 0 |
 //! | `OUTRIDER_DEVICE`, `OUTRIDER_UUID` | the volume |
-//! | `OUTRIDER_FAILURES` | how often fencing this client has failed in this term |
+//! | `OUTRIDER_FAILURES` | how often queue this client has failed in this term |
 //!
 //! # Invariants
 //!
-//! * The exit status 0 is the only proof. Another status, a signal, a program that can't be started
-//!   or takes longer than [`PATIENCE`] are none.
+//! * The exit status 0 is the only proof. Another status, a signal, a program that cannot be started
+//!   or takes longer than [`TIMEOUT`] are none.
 //! * A program that takes too long is killed, with all of its process group, before the failure is
-//!   told; so is one that is at work when the node ends.
+//!   told; so is one that is at work when the node stop.
 //! * The node never waits: the program has a thread of its own beside it.
 //!
 //! What this module deliberately doesn't know: who is to be fenced, and when it is tried again.
@@ -26,7 +26,7 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::server::Fence;
 use outrider_hosted::sys::host::show_id;
-use outrider_hosted::sys::report::{tell, warn};
+use outrider_hosted::sys::log::{notice, warn};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -40,28 +40,28 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// How long the program may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// How often it is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Who is asked to fence, from beside the node.
 #[derive(Debug)]
-pub(crate) struct Fencing {
+pub(crate) struct FenceQueue {
     to: Sender<Fence>,
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
 }
 
-impl Fencing {
+impl FenceQueue {
     /// Passes on who is to be fenced. Doesn't wait.
-    pub(crate) fn ask(&self, fence: Fence) {
+    pub(crate) fn push(&self, fence: Fence) {
         // Its thread lives as long as this.
         let _ = self.to.send(fence);
     }
 }
 
-impl Drop for Fencing {
+impl Drop for FenceQueue {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::SeqCst);
+        self.stop.store(true, Ordering::SeqCst);
     }
 }
 
@@ -70,7 +70,7 @@ impl Drop for Fencing {
 pub(crate) struct Fencer {
     program: Program,
     from: Receiver<Fence>,
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
 }
 
 /// What is run, and what it is told each time.
@@ -80,7 +80,7 @@ struct Program {
     device: PathBuf,
     uuid: String,
     own: Machine,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A fencer that runs this program, and what asks it.
@@ -90,17 +90,17 @@ pub(crate) fn fencer(
     device: &Path,
     volume: &Super,
     own: Machine,
-) -> (Fencing, Fencer) {
+) -> (FenceQueue, Fencer) {
     let (to, from) = channel();
-    let ends = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let program = Program {
         path: path.to_owned(),
         device: device.to_owned(),
         uuid: show_id(volume.fields().uuid),
         own,
-        patience: PATIENCE,
+        timeout: TIMEOUT,
     };
-    (Fencing { to, ends: Arc::clone(&ends) }, Fencer { program, from, ends })
+    (FenceQueue { to, stop: Arc::clone(&stop) }, Fencer { program, from, stop })
 }
 
 /// Whether this can be run, as far as its permissions say.
@@ -110,7 +110,7 @@ pub(crate) fn is_program(path: &Path) -> bool {
 }
 
 impl Fencer {
-    /// Starts the thread, which ends with its [`Fencing`]. It calls `told` with what has come of
+    /// Starts the thread, which stop with its [`FenceQueue`]. It calls `told` with what has come of
     /// each fence.
     ///
     /// # Errors
@@ -118,22 +118,22 @@ impl Fencer {
     /// If there is no thread to be had.
     pub(crate) fn start(
         self,
-        told: impl Fn(ClientId, bool) + Send + 'static,
+        on_result: impl Fn(ClientId, bool) + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {
-        let Fencer { program, from, ends } = self;
+        let Fencer { program, from, stop } = self;
         std::thread::Builder::new().name("fence".to_owned()).spawn(move || {
             for fence in from {
-                if ends.load(Ordering::SeqCst) {
+                if stop.load(Ordering::SeqCst) {
                     return;
                 }
                 let client = fence.client;
-                let outcome = program.run(&fence, &ends);
+                let outcome = program.run(&fence, &stop);
                 let path = program.path.display();
                 match &outcome {
-                    Ok(()) => tell(&format!("client {client} is fenced, says {path}")),
+                    Ok(()) => notice(&format!("client {client} is fenced: confirmed by {path}")),
                     Err(why) => warn(&format!("client {client} is not fenced: {path} {why}")),
                 }
-                told(client, outcome.is_ok());
+                on_result(client, outcome.is_ok());
             }
         })
     }
@@ -141,27 +141,27 @@ impl Fencer {
 
 impl Program {
     /// Runs the program for one client. Why that is no proof, if it isn't.
-    fn run(&self, fence: &Fence, ends: &AtomicBool) -> Result<(), String> {
+    fn run(&self, fence: &Fence, stop: &AtomicBool) -> Result<(), String> {
         // What it says is for people, like what the server tells.
         let started = self.command(fence).stdout(io::stderr()).spawn();
-        let mut child = started.map_err(|error| format!("can't be started: {error}"))?;
-        let until = Instant::now() + self.patience;
+        let mut child = started.map_err(|error| format!("cannot be started: {error}"))?;
+        let until = Instant::now() + self.timeout;
         loop {
             match child.try_wait() {
-                Ok(Some(status)) => return judge(status),
+                Ok(Some(status)) => return check_status(status),
                 Ok(None) if Instant::now() >= until => {
                     kill(&mut child);
-                    let seconds = self.patience.as_secs();
-                    return Err(format!("has taken more than {seconds} s, and was killed"));
+                    let seconds = self.timeout.as_secs();
+                    return Err(format!("timed out after {seconds} s and was killed"));
                 }
-                Ok(None) if ends.load(Ordering::SeqCst) => {
+                Ok(None) if stop.load(Ordering::SeqCst) => {
                     kill(&mut child);
-                    return Err("was killed: the server ends".to_owned());
+                    return Err("was killed: the server is shutting down".to_owned());
                 }
-                Ok(None) => std::thread::sleep(LOOK),
+                Ok(None) => std::thread::sleep(POLL_INTERVAL),
                 Err(error) => {
                     kill(&mut child);
-                    return Err(format!("can't be waited for: {error}"));
+                    return Err(format!("cannot be waited for: {error}"));
                 }
             }
         }
@@ -186,10 +186,10 @@ impl Program {
     }
 }
 
-fn judge(status: ExitStatus) -> Result<(), String> {
+fn check_status(status: ExitStatus) -> Result<(), String> {
     match status.success() {
         true => Ok(()),
-        false => Err(format!("has ended with {status}")),
+        false => Err(format!("failed with {status}")),
     }
 }
 

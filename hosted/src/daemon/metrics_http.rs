@@ -8,7 +8,7 @@
 //! * A response is built after its request arrived. Requests that arrive together share one.
 
 use crate::failure::Failure;
-use outrider_hosted::sys::report::tell;
+use outrider_hosted::sys::log::notice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -24,7 +24,7 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Delay after a failed `accept` or `poll`: descriptors or memory may be short for a while.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Takes an address to serve at, and tells which it is.
+/// Binds the address, and logs it.
 pub(crate) fn listen(at: SocketAddr) -> Result<TcpListener, Failure> {
     let listener = TcpListener::bind(at).and_then(|listener| {
         listener.set_nonblocking(true)?;
@@ -32,13 +32,13 @@ pub(crate) fn listen(at: SocketAddr) -> Result<TcpListener, Failure> {
     });
     let listener = listener.map_err(|error| {
         let hint = match error.kind() {
-            ErrorKind::AddrInUse => "; another process has that port, so name another",
-            ErrorKind::AddrNotAvailable => "; this host doesn't have that address",
+            ErrorKind::AddrInUse => "; the port is in use; choose another",
+            ErrorKind::AddrNotAvailable => "; this host does not have that address",
             _ => "",
         };
-        Failure::new(format!("cannot listen at {at} for metrics: {error}{hint}"))
+        Failure::new(format!("cannot listen on {at} for metrics: {error}{hint}"))
     })?;
-    tell(&format!("metrics are at http://{}/metrics", listener.local_addr().unwrap_or(at)));
+    notice(&format!("serving metrics at http://{}/metrics", listener.local_addr().unwrap_or(at)));
     Ok(listener)
 }
 

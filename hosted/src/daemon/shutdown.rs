@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 /// Whether a server of this device that is asked to end is to wait until [mounts](has_mount) of it
 /// on this host have left.
-pub(crate) fn is_awaited(device: &Path) -> bool {
-    has_mount(device) && is_under_way()
+pub(crate) fn must_wait_for_mounts(device: &Path) -> bool {
+    has_mount(device) && is_shutting_down()
 }
 
 /// Whether this host has mounted it, or is still leaving it.
@@ -48,20 +48,20 @@ fn identity(device: &Path) -> Option<(u64, u64)> {
 }
 
 /// Whether the system shuts down, as systemd has it, or the run level of others.
-fn is_under_way() -> bool {
-    match said_by("systemctl", &["is-system-running"]) {
+fn is_shutting_down() -> bool {
+    match output_of("systemctl", &["is-system-running"]) {
         Some(state) => state.trim() == "stopping",
-        None => said_by("runlevel", &[]).is_some_and(|level| level.trim().ends_with(['0', '6'])),
+        None => output_of("runlevel", &[]).is_some_and(|level| level.trim().ends_with(['0', '6'])),
     }
 }
 
 /// What a program prints, if it is there and ends soon.
-fn said_by(program: &str, args: &[&str]) -> Option<String> {
-    const PATIENCE: Duration = Duration::from_secs(2);
+fn output_of(program: &str, args: &[&str]) -> Option<String> {
+    const TIMEOUT: Duration = Duration::from_secs(2);
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().ok()?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     // It prints a word, for which a pipe has room.
     while child.try_wait().ok()?.is_none() {
         if Instant::now() > until {
@@ -71,7 +71,7 @@ fn said_by(program: &str, args: &[&str]) -> Option<String> {
         }
         thread::sleep(Duration::from_millis(10));
     }
-    let mut said = String::new();
-    child.stdout.take()?.read_to_string(&mut said).ok()?;
-    (!said.is_empty()).then_some(said)
+    let mut output = String::new();
+    child.stdout.take()?.read_to_string(&mut output).ok()?;
+    (!output.is_empty()).then_some(output)
 }

@@ -18,7 +18,7 @@ use outrider_core::format::super_block::Super;
 use std::path::Path;
 
 /// Looks for what there is to know.
-pub(crate) fn look(path: &Path, found: &Super) -> Result<Frozen<'static>, Failure> {
+pub(crate) fn read(path: &Path, found: &Super) -> Result<Frozen<'static>, Failure> {
     let volume = Volume { image: Image::open(path)?, found: *found };
     let root = volume.confirmed_root()?;
     // Where these can't be read, files still can.

@@ -10,10 +10,11 @@
 
 use outrider_hosted::fuse::{PendingReply, SuperblockHandler};
 use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sync::locked;
+use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
-use outrider_hosted::sys::report::warn;
 use std::sync::mpsc::{SendError, Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl Handler {
 
     /// The marker. It exists from the mount until the last unmount.
     pub(crate) fn marker(&self) -> MutexGuard<'_, Option<Marker>> {
-        self.marker.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.marker)
     }
 
     /// Answers DESTROY after the timeout, unless the process has exited by then.

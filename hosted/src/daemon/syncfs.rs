@@ -13,7 +13,7 @@
 use outrider_core::client::mount::Mount;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::PendingReply;
-use outrider_hosted::sys::report::warn;
+use outrider_hosted::sys::log::warn;
 use rustix::io::Errno;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;

@@ -39,7 +39,6 @@ pub use slot_lock::{SlotLock, slots_held};
 const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
 /// The id of the hardware, real or not, for user 0 to read.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 const RUNTIME_DIR: &str = "/run/outrider";
 
@@ -74,7 +73,7 @@ pub fn identity(
 ///
 /// If the system doesn't tell its boot's id.
 pub fn machine(volume: &Super) -> io::Result<Machine> {
-    let boot = fs::read_to_string(BOOT_ID)?;
+    let boot = super::procfs::boot_id()?;
     let boot = parse_id(&boot).ok_or(ErrorKind::InvalidData)?;
     let hardware = fs::read_to_string(HARDWARE_ID).ok().and_then(|id| parse_id(&id));
     let host = name(volume, machine_id().unwrap_or(boot), hardware);

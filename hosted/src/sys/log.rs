@@ -15,8 +15,13 @@
 //! * No log output is written under a node's lock, and a stalled system log blocks only the thread
 //!   that writes the core's debug events.
 //!
-//! The subscriber is our own: `tracing-journald` blocks when journald does, and the filters of
-//! `tracing-subscriber` have no level between `info` and `warn` and accept misspelled targets.
+//! # Why the subscriber is our own
+//!
+//! * `tracing-journald` sends on a blocking socket, so a stalled journald would stall the thread
+//!   that renews a lease. It does not escape control characters, and cannot fall back to syslog.
+//! * `Targets` of `tracing-subscriber` has no level between `info` and `warn`, and accepts a
+//!   misspelled topic. The core, which is `no_std`, needs [`Filter`] anyway to skip disabled events
+//!   at the source, so `Targets` and `reload` would only hold a second copy of it.
 
 pub mod control;
 mod events;

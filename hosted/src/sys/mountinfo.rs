@@ -2,6 +2,7 @@
 
 pub mod marker;
 
+use super::procfs::Process;
 use rustix::io::Errno;
 use rustix::process::Pid;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -56,7 +57,7 @@ impl Mounted {
 ///
 /// If the table can't be read.
 pub fn mounts() -> io::Result<Vec<Mounted>> {
-    table(Path::new("/proc/self"))
+    table(&Process::current())
 }
 
 /// All mounts that another process sees.
@@ -65,7 +66,7 @@ pub fn mounts() -> io::Result<Vec<Mounted>> {
 ///
 /// If the process has exited.
 pub fn mounts_of(process: Pid) -> io::Result<Vec<Mounted>> {
-    table(Path::new(&format!("/proc/{}", process.as_raw_pid())))
+    table(&Process::listed(process.as_raw_pid().cast_unsigned()))
 }
 
 /// Moves this process, which must have only one thread, into a mount namespace: that of a pid, or
@@ -79,11 +80,11 @@ pub fn enter_namespace(namespace: &Path, paths: &[&Path]) -> io::Result<()> {
     let is_relative = paths.iter().any(|path| path.is_relative());
     let directory = is_relative.then(std::env::current_dir).transpose()?;
     let file = match namespace.to_str().and_then(|pid| pid.parse::<u32>().ok()) {
-        Some(pid) => fs::File::open(format!("/proc/{pid}/ns/mnt"))?,
+        Some(pid) => fs::File::open(Process::listed(pid).path("ns/mnt"))?,
         None => fs::File::open(namespace)?,
     };
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount))?;
-    if !Path::new("/proc/self/mountinfo").exists() {
+    if !Process::current().path("mountinfo").exists() {
         let what =
             "its /proc does not show this process; run the command with nsenter --mount --pid";
         return Err(io::Error::other(what));
@@ -92,8 +93,8 @@ pub fn enter_namespace(namespace: &Path, paths: &[&Path]) -> io::Result<()> {
 }
 
 /// All mounts that the process sees of which this is the directory in `/proc`.
-fn table(process: &Path) -> io::Result<Vec<Mounted>> {
-    let table = fs::read(process.join("mountinfo"))?;
+fn table(process: &Process) -> io::Result<Vec<Mounted>> {
+    let table = fs::read(process.path("mountinfo"))?;
     Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
@@ -110,26 +111,21 @@ pub struct Stranger {
 /// namespace. What this user may not see is left out.
 #[must_use]
 pub fn strangers(device: &str) -> Vec<Stranger> {
-    let namespace = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
-    let mut seen = vec![namespace(Path::new("/proc/self"))];
-    let mut strangers = Vec::new();
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else {
-            continue;
-        };
-        let process = process.path();
-        let own = namespace(&process);
+    let mut seen = vec![Process::current().namespace("mnt").ok()];
+    let mut users = Vec::new();
+    for (pid, process) in Process::all(Path::new("/proc")) {
+        let own = process.namespace("mnt").ok();
         if own.is_none() || seen.contains(&own) {
             continue;
         }
         seen.push(own);
         let table = table(&process).unwrap_or_default();
         if table.iter().any(|mount| mount.device == device) {
-            let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
-            strangers.push(Stranger { pid, name: name.trim_end().to_owned() });
+            let name = process.read("comm").unwrap_or_default();
+            users.push(Stranger { pid, name: name.trim_end().to_owned() });
         }
     }
-    strangers
+    users
 }
 
 /// The name by which the mount at this path is asked for an attribute that tells of itself, so that

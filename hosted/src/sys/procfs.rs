@@ -41,6 +41,27 @@ pub fn shows_whole_host() -> bool {
         && Process::thread(1).is_some_and(|init| init.status().is_ok())
 }
 
+/// This host's name, or nothing if it cannot be read.
+#[must_use]
+pub fn host_name() -> Vec<u8> {
+    fs::read("/proc/sys/kernel/hostname").unwrap_or_default().trim_ascii().to_vec()
+}
+
+/// The UUID of this boot, as text.
+///
+/// # Errors
+///
+/// If `/proc` is not mounted.
+pub fn boot_id() -> io::Result<String> {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+}
+
+/// The link target of a descriptor for the memfd with this name.
+#[must_use]
+pub fn memfd_target(name: &str) -> PathBuf {
+    format!("/memfd:{name} (deleted)").into()
+}
+
 /// The directory of a process or thread in `/proc`.
 #[derive(Debug, Clone)]
 pub struct Process(PathBuf);
@@ -56,7 +77,13 @@ impl Process {
     /// FUSE reports for a thread outside that namespace, and if `/proc` is another namespace's.
     #[must_use]
     pub fn thread(id: u32) -> Option<Process> {
-        (id != 0 && is_own_namespace()).then(|| Process::at(format!("/proc/{id}").into()))
+        (id != 0 && is_own_namespace()).then(|| Process::listed(id))
+    }
+
+    /// The process that `/proc` lists under this id, whichever pid namespace it belongs to.
+    #[must_use]
+    pub fn listed(id: u32) -> Process {
+        Process::at(format!("/proc/{id}").into())
     }
 
     /// The process behind a pidfd, in any namespace's `/proc`. `None` once it has been reaped.
@@ -65,7 +92,7 @@ impl Process {
         let info =
             Process::current().read(&format!("fdinfo/{}", pidfd.as_fd().as_raw_fd())).ok()?;
         let id: u32 = field(&info, "Pid")?.parse().ok().filter(|id| *id != 0)?;
-        Some(Process::at(format!("/proc/{id}").into()))
+        Some(Process::listed(id))
     }
 
     /// The process that has this directory.
@@ -79,6 +106,12 @@ impl Process {
         fs::read_dir(procfs).into_iter().flatten().flatten().filter_map(|entry| {
             Some((entry.file_name().to_str()?.parse().ok()?, Process::at(entry.path())))
         })
+    }
+
+    /// The path of one of its files.
+    #[must_use]
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.0.join(file)
     }
 
     /// The text of one of its files.
@@ -124,6 +157,12 @@ impl Process {
         fs::read_link(self.0.join(format!("fd/{fd}")))
     }
 
+    /// Its descriptors, lowest first: the path of each link, and the link's target.
+    pub fn descriptors(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> + use<> {
+        let links = fs::read_dir(self.0.join("fd")).into_iter().flatten().flatten();
+        links.filter_map(|link| Some((link.path(), fs::read_link(link.path()).ok()?)))
+    }
+
     /// Its descriptors that are open for reading or writing, as paths of their links. `O_PATH`
     /// descriptors are left out: any user can have one of any file.
     pub fn open_files(&self) -> impl Iterator<Item = PathBuf> + use<> {
@@ -143,6 +182,12 @@ impl Status {
     #[must_use]
     pub fn fs_ids(&self) -> Option<(u32, u32)> {
         Some((self.numbers("Uid").last()?, self.numbers("Gid").last()?))
+    }
+
+    /// The id of the parent process.
+    #[must_use]
+    pub fn parent(&self) -> Option<u32> {
+        self.numbers("PPid").next()
     }
 
     /// The supplementary groups.

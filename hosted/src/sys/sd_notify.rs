@@ -21,8 +21,8 @@ pub fn ready() {
 }
 
 /// Tells it how the service stands, in one line for people.
-pub fn stands(how: &str) {
-    notify(&format!("STATUS={}", plain(how)));
+pub fn status(text: &str) {
+    notify(&format!("STATUS={}", plain(text)));
 }
 
 fn notify(what: &str) {
@@ -60,9 +60,9 @@ mod tests {
         ];
         for (manager, at) in managers {
             send(&at, "READY=1").unwrap();
-            let mut heard = [0; 16];
-            let count = manager.recv(&mut heard).unwrap();
-            assert_eq!(&heard[..count], b"READY=1");
+            let mut received = [0; 16];
+            let count = manager.recv(&mut received).unwrap();
+            assert_eq!(&received[..count], b"READY=1");
         }
         assert!(send(OsStr::new("/absent/manager"), "READY=1").is_err());
     }

@@ -31,10 +31,10 @@ fn script(body: &str) -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-fn program(path: &Path, patience: Duration) -> Program {
+fn program(path: &Path, timeout: Duration) -> Program {
     let device = PathBuf::from("/dev/sd a");
     let uuid = "0123".repeat(8);
-    Program { path: path.to_owned(), device, uuid, own: HERE, patience }
+    Program { path: path.to_owned(), device, uuid, own: HERE, timeout }
 }
 
 fn run(body: &str) -> Result<(), String> {
@@ -48,13 +48,13 @@ fn only_success_is_proof() {
     assert!(run("exit 3").unwrap_err().contains("exit status: 3"));
     assert!(run("kill -9 $$").unwrap_err().contains("signal: 9"));
     let absent = program(Path::new("/nowhere/fence"), Duration::from_secs(60));
-    assert!(absent.run(&FENCE, &AtomicBool::new(false)).unwrap_err().contains("can't be started"));
+    assert!(absent.run(&FENCE, &AtomicBool::new(false)).unwrap_err().contains("cannot be started"));
 }
 
 #[test]
 fn it_is_told_who_is_to_be_cut_off() {
     let (dir, path) = script("echo $#:$1; env | grep OUTRIDER_ | sort");
-    let said = program(&path, Duration::from_secs(60)).command(&FENCE).output().unwrap();
+    let output = program(&path, Duration::from_secs(60)).command(&FENCE).output().unwrap();
     let expected = format!(
         "1:7\nOUTRIDER_BOOT_ID={}\nOUTRIDER_CLIENT=7\nOUTRIDER_DEVICE=/dev/sd a\n\
          OUTRIDER_FAILURES=3\nOUTRIDER_HOST_ID={}\nOUTRIDER_OWN_BOOT=0\nOUTRIDER_UUID={}\n",
@@ -62,10 +62,10 @@ fn it_is_told_who_is_to_be_cut_off() {
         "ab".repeat(16),
         "0123".repeat(8)
     );
-    assert_eq!(String::from_utf8(said.stdout).unwrap(), expected);
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), expected);
     let own = Fence { machine: HERE, ..FENCE };
-    let said = program(&path, Duration::from_secs(60)).command(&own).output().unwrap();
-    assert!(String::from_utf8(said.stdout).unwrap().contains("OUTRIDER_OWN_BOOT=1\n"));
+    let output = program(&path, Duration::from_secs(60)).command(&own).output().unwrap();
+    assert!(String::from_utf8(output.stdout).unwrap().contains("OUTRIDER_OWN_BOOT=1\n"));
     drop(dir);
 }
 
@@ -101,14 +101,14 @@ fn its_thread_tells_what_came_of_it_and_ends_with_who_asks() {
         limits: ClusterLimits::standard(),
     });
     let (_dir, path) = script("test -e tried && exec sleep 600; touch tried; test $1 = 7");
-    let (fencing, fencer) = fencer(&path, Path::new("/dev/null"), &volume.unwrap(), HERE);
-    let (told, hear) = channel();
-    let thread = fencer.start(move |client, is_gone| told.send((client, is_gone)).unwrap());
-    fencing.ask(FENCE);
-    assert_eq!(hear.recv(), Ok((ClientId(7), true)));
-    // This one hangs, and is not waited for when the node ends.
-    fencing.ask(FENCE);
-    drop(fencing);
+    let (queue, fencer) = fencer(&path, Path::new("/dev/null"), &volume.unwrap(), HERE);
+    let (sender, results) = channel();
+    let thread = fencer.start(move |client, is_fenced| sender.send((client, is_fenced)).unwrap());
+    queue.push(FENCE);
+    assert_eq!(results.recv(), Ok((ClientId(7), true)));
+    // This one hangs, and is not waited for when the node stop.
+    queue.push(FENCE);
+    drop(queue);
     thread.unwrap().join().unwrap();
-    assert_ne!(hear.recv(), Ok((ClientId(7), true)));
+    assert_ne!(results.recv(), Ok((ClientId(7), true)));
 }

@@ -20,8 +20,8 @@
 
 use super::writers::may_write;
 use super::{digest, is_local_file, lock_byte, runtime_dir, write_lock};
+use crate::sys::log::warn;
 use crate::sys::procfs::Process;
-use crate::sys::report::warn;
 use crate::sys::unix_diag::datagram_owner;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;

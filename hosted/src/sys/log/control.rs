@@ -14,6 +14,7 @@
 //!   memfd or an anonymous pipe, and the imitation cannot make root write to a file.
 
 use super::filter;
+use crate::sys::procfs::{Process, memfd_target};
 use outrider_core::trace::{Directives, Filter};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use serde_json::{Value, json};
@@ -27,11 +28,13 @@ use std::time::{Duration, Instant};
 const MEMFD_NAME: &str = "outrider-log";
 /// The size of the description. It is padded, so that one write replaces it.
 const DESCRIPTION_BYTES: usize = 16 << 10;
+/// Descriptors examined in each process. A daemon creates its memfd among the first.
+const DESCRIPTORS_MAX: usize = 1024;
 /// How long a daemon has to confirm a change.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a daemon is.
+/// The kind of a daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
     /// A mount at this absolute path.
@@ -96,7 +99,7 @@ pub fn serve(device: &Path, role: &Role) -> io::Result<()> {
 pub struct Daemon {
     /// Its process id.
     pub pid: u32,
-    /// What it is.
+    /// Its kind.
     pub role: Role,
     /// The [`device_id`] of its device.
     pub device: String,
@@ -110,19 +113,16 @@ pub struct Daemon {
 
 impl Daemon {
     /// All daemons on this host that the caller may control.
-    ///
-    /// # Errors
-    ///
-    /// If `/proc` cannot be listed.
-    pub fn all() -> io::Result<Vec<Daemon>> {
-        let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
-        let pids = names.filter_map(|name| name.to_str()?.parse().ok());
-        Ok(pids.filter_map(Daemon::of).collect())
+    #[must_use]
+    pub fn all() -> Vec<Daemon> {
+        Process::all(Path::new("/proc"))
+            .filter_map(|(pid, process)| Daemon::of(pid, &process))
+            .collect()
     }
 
-    fn of(pid: u32) -> Option<Daemon> {
-        let mut paths = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|fd| fd.path());
-        let memfd = paths.find(|path| fs::read_link(path).is_ok_and(|link| is_memfd(&link)))?;
+    fn of(pid: u32, process: &Process) -> Option<Daemon> {
+        let mut descriptors = process.descriptors().take(DESCRIPTORS_MAX);
+        let (memfd, _) = descriptors.find(|(_, target)| is_memfd(target))?;
         // A read can overlap the daemon's write.
         (0..3).find_map(|_| Daemon::read(pid, &memfd))
     }
@@ -151,8 +151,7 @@ impl Daemon {
     /// The process id of its parent.
     #[must_use]
     pub fn parent(&self) -> Option<u32> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+        Process::listed(self.pid).status().ok()?.parent()
     }
 
     /// Changes the daemon's filter, and waits for its confirmation.
@@ -161,7 +160,7 @@ impl Daemon {
     ///
     /// If the daemon has exited or does not confirm in time, for example because it is paused.
     pub fn apply(&mut self, directives: &Directives) -> io::Result<()> {
-        let pipe = PathBuf::from(format!("/proc/{}/fd/{}", self.pid, self.pipe));
+        let pipe = Process::listed(self.pid).path(&format!("fd/{}", self.pipe));
         let mut pipe = open_checked(&pipe, OFlags::WRONLY, is_pipe)?;
         pipe.write_all(format!("{directives}\n").as_bytes())?;
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
@@ -179,7 +178,7 @@ impl Daemon {
 }
 
 fn is_memfd(link: &Path) -> bool {
-    link.to_str() == Some(&format!("/memfd:{MEMFD_NAME} (deleted)"))
+    link == memfd_target(MEMFD_NAME)
 }
 
 /// The link of a file with a name begins with a slash.
@@ -191,7 +190,7 @@ fn is_pipe(link: &Path) -> bool {
 /// so the process cannot replace it between the check and the open.
 fn open_checked(path: &Path, access: OFlags, check: fn(&Path) -> bool) -> io::Result<File> {
     let pinned = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let own = format!("/proc/self/fd/{}", pinned.as_raw_fd());
+    let own = Process::current().path(&format!("fd/{}", pinned.as_raw_fd()));
     if !check(&fs::read_link(&own)?) {
         return Err(io::Error::new(ErrorKind::InvalidData, "not a log control descriptor"));
     }

@@ -99,7 +99,7 @@ fn write_all(messages: &Receiver<Message>) {
             Ok(Message::Record(record)) => emit(&record.event, wall_clock_micros(record.at)),
             Ok(Message::Flush(done)) => {
                 report_dropped();
-                // The caller may have given up waiting.
+                // The caller may have timed out.
                 let _ = done.try_send(());
             }
             Err(RecvTimeoutError::Timeout) => {}

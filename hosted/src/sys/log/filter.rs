@@ -1,8 +1,9 @@
 //! The process-wide log filter.
 
+use crate::sync::unpoisoned;
 use outrider_core::trace::{Directives, Filter, Level};
+use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 static FILTER: RwLock<Filter> = RwLock::new(Filter::new(Level::Notice));
 /// Incremented after each change, so that a node's driver notices one with a single load.
@@ -11,7 +12,7 @@ static VERSION: AtomicU64 = AtomicU64::new(0);
 /// The current filter.
 #[must_use]
 pub fn current() -> Filter {
-    *FILTER.read().unwrap_or_else(PoisonError::into_inner)
+    *unpoisoned(FILTER.read())
 }
 
 /// Changes the filter.
@@ -29,7 +30,7 @@ pub(super) fn version() -> u64 {
 }
 
 fn update(change: impl FnOnce(Filter) -> Filter) {
-    let mut filter = FILTER.write().unwrap_or_else(PoisonError::into_inner);
+    let mut filter = unpoisoned(FILTER.write());
     *filter = change(*filter);
     drop(filter);
     tracing::callsite::rebuild_interest_cache();

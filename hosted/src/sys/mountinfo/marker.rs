@@ -8,7 +8,7 @@
 //! then does not hold that process's umount(2) call, in which no signal would reach it.
 
 use super::Mounted;
-use crate::sys::procfs::{Process, is_own_namespace};
+use crate::sys::procfs::{Process, is_own_namespace, memfd_target};
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::Pid;
 use std::fs::{self, File};
@@ -61,7 +61,7 @@ impl FoundMarker {
         if !is_own_namespace() {
             return None;
         }
-        let name = PathBuf::from(format!("/memfd:{PREFIX}{} (deleted)", mount.device));
+        let name = memfd_target(&format!("{PREFIX}{}", mount.device));
         let candidates = Process::all(Path::new("/proc")).filter_map(|(pid, _)| {
             let (link, _) = descriptors(pid).find(|(_, target)| *target == name)?;
             let file = fs::metadata(&link).ok()?;
@@ -93,8 +93,5 @@ pub fn has_marker(pid: Pid) -> bool {
 
 /// The first descriptors of a process: each link in `/proc`, and its target.
 fn descriptors(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    links
-        .take(DESCRIPTORS_MAX)
-        .filter_map(|link| Some((link.path(), fs::read_link(link.path()).ok()?)))
+    Process::listed(pid).descriptors().take(DESCRIPTORS_MAX)
 }

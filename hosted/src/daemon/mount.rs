@@ -1,0 +1,210 @@
+//! The client process behind a mount point: start-up and shutdown, in order.
+//!
+//! ```text
+//!   join -- accepted --> mount -- usable --> serve -- unmounted --> leave -- durable --> exit
+//!     |                                        ^
+//!     +-- no server in time: an error          +-- SIGTERM: unmount, lazily if it is busy
+//! ```
+//!
+//! The main thread goes through these phases ([`phases`]). The node's thread runs the core and
+//! passes its output on ([`driver`]). The two share a [`status::Shared`].
+//!
+//! # Invariants
+//!
+//! * The process reports success only when the mount is usable, and a failure in one line. If it
+//!   cannot report success, it unmounts again.
+//! * With `quorum_slot`, an embedded server runs from before the client joins until it has left the
+//!   volume. The client is an ordinary client of whichever server leads.
+//! * After an unmount, the process exits only when the client has left the volume, or on a second
+//!   signal. A client with nothing to lose waits only a bounded time for the answer to its
+//!   farewell: it was evicted or refused, or it has no server and nothing to commit.
+//! * A snapshot mount uses no server, no watchdog and no network.
+//! * If changes were lost, the exit report says so, and `outrider umount` shows it.
+
+pub(crate) mod background;
+mod driver;
+mod messages;
+mod phases;
+mod setup;
+mod status;
+mod watchdog_feed;
+
+use super::embedded_server::{EmbeddedServer, ServerState, Settings};
+use super::exit_report::{LEFT, LastWord};
+use super::metrics_exporter::Beside;
+use super::superblock::Handler;
+use super::syncfs::SyncQueue;
+use crate::admin::metrics::Told;
+use crate::failure::Failure;
+use crate::volume::device::system;
+use crate::volume::exclusive::acquire::hold;
+use driver::MountDriver;
+use outrider_core::client::mount::Mount as Node;
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::super_block::Super;
+use outrider_hosted::mount::{FrontEnd, MountOptions, NoServer};
+use outrider_hosted::platform::memory::{keep_resident, serve_reclaim, share_heap};
+use outrider_hosted::platform::node::{Handle, Runner};
+use outrider_hosted::platform::pause::watch_or_tell;
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sys::log::{control, warn};
+use outrider_hosted::sys::signals::Signals;
+use status::Shared;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+use watchdog_feed::WatchdogFeed;
+
+type NodeHandle = Handle<Node<'static>>;
+/// The handler of this mount's FUSE requests.
+type Requests = FrontEnd<NodeHandle>;
+
+/// The parameters of a mount.
+pub(crate) struct Config<'a> {
+    pub(crate) device: &'a Path,
+    /// The mount point.
+    pub(crate) dir: &'a Path,
+    pub(crate) options: &'a MountOptions,
+    pub(crate) volume: &'a Super,
+    /// The process was started by [`background::spawn`], and logs to the system log.
+    pub(crate) background: bool,
+}
+
+impl Config<'_> {
+    /// How long requests wait without a server before they fail, if they ever do.
+    fn no_server_timeout(&self) -> Option<Duration> {
+        match self.options.no_server {
+            Some(NoServer::Fail(timeout)) if !self.options.snapshot => Some(timeout),
+            Some(_) | None => None,
+        }
+    }
+}
+
+/// The device's name in the mount table.
+pub(crate) fn source(device: &Path) -> String {
+    device.canonicalize().unwrap_or_else(|_| device.to_owned()).display().to_string()
+}
+
+/// Mounts the volume, and serves it until it is unmounted and the client has left.
+pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
+    let Config { device, options, .. } = *config;
+    let failed = |error| system(device, "mount", &error);
+    if config.background {
+        // Fails only for a process group leader, which a new child is not.
+        let _ = rustix::process::setsid();
+    }
+    serve_reclaim();
+    share_heap();
+    let metrics = options.metrics.map(Beside::listen).transpose()?;
+    let _exclusive = hold(device, config.volume)?;
+    let mut signals = Signals::catch().map_err(failed)?;
+    if config.background {
+        signals.watch_reader(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
+    }
+    // Resolved now: once the volume is mounted there, a lookup could block on this process.
+    let at = config.dir.canonicalize().map_err(failed)?;
+    control::serve(device, &control::Role::Mount(at.display().to_string())).map_err(failed)?;
+    let mut exit_report = LastWord::new().map_err(failed)?;
+
+    let node_waker = Bell::new().map_err(failed)?;
+    let shared = Arc::new(Shared::new().map_err(failed)?);
+    let (pump, data) = setup::build_node(config, &node_waker)?;
+    let watchdog = WatchdogFeed::start(config)?;
+    let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals);
+    let server = options.quorum_slot.map(start).transpose()?;
+    let (sync_sender, syncs) = channel();
+    let (main_waker, timeout) = (shared.main_waker.clone(), options.sync_timeout);
+    let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
+    let syncs = SyncQueue::new(syncs, timeout);
+    let driver = MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
+    let requests_slot = driver.requests();
+    let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
+    let node = runner.handle();
+    let requests = FrontEnd::new(node.clone(), data).map_err(failed)?;
+    keep_resident();
+    let _ = requests_slot.set(Arc::clone(&requests));
+    if let Some(metrics) = metrics {
+        serve_metrics(metrics, device, &requests).map_err(failed)?;
+    }
+
+    let served = phases::join(config, &shared, &mut signals)
+        .and_then(|()| setup::mount_fuse(config, &requests, &handler))
+        .and_then(|mount| {
+            let _ = shared.connection.set(mount.connection());
+            node.wake();
+            if !options.read_only && !mount.receives_syncfs() {
+                node.with(|node, _| node.sync_when_idle());
+                warn(&messages::without_syncfs(&at, &mount));
+            }
+            if !options.snapshot {
+                watch_or_tell().map_err(failed)?;
+            }
+            phases::serve(config, mount, &at, &node, &shared, &mut signals, &mut exit_report)
+                .map_err(failed)
+        });
+
+    *handler.marker() = None;
+    node.with(|node, now| node.leave(now));
+    let left = phases::leave(device, &shared, &mut signals);
+    // Without a report, `outrider umount` still sees that the process has exited.
+    let _ = exit_report.say(left.as_ref().map_or_else(|failure| &*failure.what, |()| LEFT));
+    shared.stop.store(true, Ordering::SeqCst);
+    node.wake();
+    runner.join().map_err(failed)?;
+    requests.close();
+    if let Some(server) = server {
+        server.release(served.is_ok());
+        wait_for_server(&server, &shared.main_waker, &mut signals);
+    }
+    served.and(left)
+}
+
+fn serve_metrics(metrics: Beside, device: &Path, requests: &Arc<Requests>) -> io::Result<()> {
+    let requests = Arc::downgrade(requests);
+    metrics.serve(std::path::absolute(device)?, move || {
+        let requests = requests.upgrade()?;
+        Some(Told { counters: requests.counters(), latencies: requests.latencies() })
+    })
+}
+
+/// Starts the embedded server, and waits until it has joined the quorum.
+fn start_server(
+    config: &Config<'_>,
+    slot: Slot,
+    waker: &Bell,
+    signals: &mut Signals,
+) -> Result<EmbeddedServer, Failure> {
+    let Config { device, options, .. } = *config;
+    let settings = Settings {
+        slot,
+        watchdog: options.witness,
+        system_log: config.background,
+        fence: options.fence.clone(),
+    };
+    let server = EmbeddedServer::start(device, settings, waker.clone());
+    let server = server.map_err(|error| system(device, "start a server of", &error))?;
+    loop {
+        match server.state() {
+            ServerState::Failed(why) => return Err(Failure::new(why)),
+            ServerState::Ready | ServerState::Staying | ServerState::Exited => return Ok(server),
+            ServerState::Starting => {}
+        }
+        if signals.wait(waker, None).map_err(|error| system(device, "mount", &error))?.is_some() {
+            return Err(messages::interrupted(device));
+        }
+    }
+}
+
+/// Waits until the embedded server has exited or stays for other clients, or for a second signal.
+fn wait_for_server(server: &EmbeddedServer, waker: &Bell, signals: &mut Signals) {
+    let is_done = || matches!(server.state(), ServerState::Exited | ServerState::Staying);
+    while !signals.insist() && !is_done() {
+        if signals.wait(waker, None).is_err() {
+            return;
+        }
+    }
+}

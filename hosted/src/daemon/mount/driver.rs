@@ -1,0 +1,146 @@
+//! The driver of a mount's node: passes the core's output to the FUSE side and the watchdog.
+//!
+//! On each turn, `collect` takes the output under the node's lock, and `deliver` passes it on
+//! without the lock. A lock revocation reaches the kernel's caches this way: the core emits an
+//! invalidation, and `deliver` hands it to `outrider_hosted::mount::coherence`.
+//!
+//! # Invariants
+//!
+//! * `deliver` reports a lease to the watchdog before it extends `io_deadline` under that lease.
+
+use super::Requests;
+use super::status::{Shared, Status};
+use super::watchdog_feed::WatchdogFeed;
+use crate::daemon::syncfs::SyncQueue;
+use outrider_core::client::mount::{Mount as Node, MountState};
+use outrider_core::client::op::{Answer, RequestId};
+use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_hal::{Clock, Instant};
+use outrider_hosted::mount::{Leave, LimitLog, Piece};
+use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::node::{Next, Owner};
+use outrider_hosted::sys::log::warn;
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+pub(super) struct MountDriver {
+    shared: Arc<Shared>,
+    /// Set after the node's thread has started, because it needs a handle to the node.
+    requests: Arc<OnceLock<Arc<Requests>>>,
+    answers: VecDeque<(RequestId, Answer<Piece>)>,
+    /// Kernel caches to invalidate.
+    invalidations: Vec<Recall>,
+    watchdog: WatchdogFeed,
+    /// Until when file data I/O may be issued.
+    io_deadline: Leave,
+    /// How long requests wait without a server before they fail.
+    no_server_timeout: Option<Duration>,
+    no_server_since: Option<Instant>,
+    /// That timeout has expired.
+    is_failing: bool,
+    limits: LimitLog,
+    /// Lines about limits, to be logged outside the node's lock.
+    warnings: Vec<String>,
+    syncs: SyncQueue,
+}
+
+impl MountDriver {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        watchdog: WatchdogFeed,
+        syncs: SyncQueue,
+        no_server_timeout: Option<Duration>,
+    ) -> MountDriver {
+        MountDriver {
+            shared,
+            requests: Arc::default(),
+            answers: VecDeque::new(),
+            invalidations: Vec::new(),
+            watchdog,
+            io_deadline: Leave::Until(Instant(0)),
+            no_server_timeout,
+            no_server_since: None,
+            is_failing: false,
+            limits: LimitLog::default(),
+            warnings: Vec::new(),
+            syncs,
+        }
+    }
+
+    /// The cell for the request handler. Answers and invalidations are held until it is set.
+    pub(super) fn requests(&self) -> Arc<OnceLock<Arc<Requests>>> {
+        Arc::clone(&self.requests)
+    }
+}
+
+impl Owner<Node<'static>> for MountDriver {
+    fn collect(&mut self, now: Instant, node: &mut Node<'static>) -> Next {
+        self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
+        self.invalidations.extend(std::iter::from_fn(|| node.poll_recall()));
+        let reached = std::iter::from_fn(|| node.poll_limit());
+        self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
+        let status = Status::of(node);
+        self.no_server_since = match status.state {
+            MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),
+            MountState::Mounted
+            | MountState::Leaving
+            | MountState::Left
+            | MountState::Evicted
+            | MountState::Refused => None,
+        };
+        self.shared.publish(status);
+        self.io_deadline = io_deadline(node);
+        let heartbeat_at = self.watchdog.collect(now, node);
+        if status.state == MountState::Left || self.shared.stop.load(Ordering::SeqCst) {
+            return Next::End;
+        }
+        let sync_poll_at = self.syncs.collect(now, node, self.no_server_since);
+        match [heartbeat_at, sync_poll_at].into_iter().flatten().min() {
+            Some(at) if at <= now => Next::Again,
+            Some(at) => Next::SleepUntil(at),
+            None => Next::Sleep,
+        }
+    }
+
+    fn deliver(&mut self) {
+        self.watchdog.deliver(self.shared.connection.get().copied());
+        self.syncs.deliver();
+        self.warnings.drain(..).for_each(|line| warn(&line));
+        let Some(requests) = self.requests.get() else { return };
+        requests.allow_transfers(self.io_deadline);
+        requests.recall(self.invalidations.drain(..));
+        requests.deliver(&mut self.answers);
+        let now = BootClock.now();
+        let outage = self.no_server_since.map(|since| now.since(since));
+        let is_failing =
+            outage.zip(self.no_server_timeout).is_some_and(|(outage, timeout)| outage > timeout);
+        if is_failing != self.is_failing {
+            self.is_failing = is_failing;
+            requests.fail_requests(is_failing);
+        }
+    }
+}
+
+impl Drop for MountDriver {
+    /// The node has stopped. Unless the client has left, the watchdog reports the process's exit to
+    /// the leader.
+    fn drop(&mut self) {
+        let status = self.shared.status();
+        if status.farewell_acknowledged || status.state == MountState::Left {
+            self.watchdog.client_left();
+        }
+    }
+}
+
+fn io_deadline(node: &Node<'static>) -> Leave {
+    match (node.lease_end(), node.state()) {
+        (Some(end), _) => Leave::Until(end),
+        (None, MountState::Left | MountState::Evicted | MountState::Refused) => Leave::Ended,
+        (
+            None,
+            MountState::Joining | MountState::Mounted | MountState::Suspended | MountState::Leaving,
+        ) => Leave::Until(Instant(0)),
+    }
+}

@@ -1,0 +1,116 @@
+//! Operator messages about a mount's state, and the reasons for its exit.
+
+use super::status::Status;
+use crate::failure::Failure;
+use outrider_core::client::mount::{MountState, Refusal};
+use outrider_core::format::wire::ErrorCode;
+use outrider_hosted::fuse::Mount;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Appended to the error of a read-only mount that finds no server.
+pub(super) const SNAPSHOT_HINT: &str = "; to read an unused copy without a server, use -o snapshot";
+
+/// The client's state, after the path of its device or mount point.
+pub(super) fn state(path: &Path, status: Status) -> String {
+    let what = match status.state {
+        MountState::Joining => "waiting for a server to accept this client".into(),
+        MountState::Mounted => "lease renewed; requests resume".into(),
+        MountState::Suspended => "no server can be reached; requests are blocked".into(),
+        MountState::Leaving => "leaving the volume".into(),
+        MountState::Left => "left the volume".into(),
+        MountState::Evicted => "this client was evicted; unsynced changes are lost".into(),
+        MountState::Refused => status.refusal.map_or_else(String::new, refusal),
+    };
+    format!("{}: {what}", path.display())
+}
+
+/// The reason for [`MountState::Refused`], and the remedy.
+fn refusal(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::Disagreement(error) => format!(
+            "the leader rejected this client's changes ({error}); unsynced changes are lost; run \
+             outrider check"
+        ),
+        Refusal::VolumeGone => "the device no longer holds this volume; writes have stopped, and \
+                                unsynced changes are lost"
+            .to_owned(),
+        Refusal::OtherDevice(at) => format!(
+            "the server at {} serves this volume on another device, and one of the two is a copy; \
+             to read the copy, mount it with -o snapshot; to use both, give one servers of its \
+             own: outrider tune -Q 0,ADDR,PORT --fenced any",
+            SocketAddr::from(at)
+        ),
+        Refusal::InUse(slot) => format!(
+            "the device is in use by the server of slot {slot}, and -o snapshot needs a device \
+             that does not change; mount without that option, or mount another copy"
+        ),
+    }
+}
+
+/// The error for a client that a server has rejected, or `None` if it should keep trying. A
+/// rejection that can clear by itself is an error only after the timeout.
+pub(super) fn rejection(error: ErrorCode, timed_out: bool) -> Option<String> {
+    match error {
+        ErrorCode::TooMany => Some(
+            "the volume's client limit is reached; unmount a client that outrider status lists, \
+             or create a volume with a higher mkfs --clients"
+                .to_owned(),
+        ),
+        ErrorCode::NoSpace => Some(
+            "no space to record another client; delete files through an existing mount".to_owned(),
+        ),
+        // Another server may lead, or soon will.
+        ErrorCode::NotLeader | ErrorCode::Stale | ErrorCode::Stopping => None,
+        ErrorCode::Busy if timed_out => Some(
+            "the volume's client limit is reached; outrider status lists the clients, and \
+             outrider fenced removes one that is permanently dead"
+                .to_owned(),
+        ),
+        error if timed_out => Some(format!("the server rejects this client: {error}")),
+        _ => None,
+    }
+}
+
+/// The error for a signal during start-up.
+pub(super) fn interrupted(device: &Path) -> Failure {
+    Failure::new(format!("interrupted before {} was mounted", device.display()))
+}
+
+/// The warning for a mount that sync(2) and syncfs(2) do not reach.
+pub(super) fn without_syncfs(at: &Path, mount: &Mount) -> String {
+    let why = match mount.fallback_reason() {
+        Some(reason) => format!("a fuseblk mount failed: {reason}"),
+        None => "the kernel does not forward them".to_owned(),
+    };
+    format!(
+        "sync, sync -f and syncfs do not wait for {0} ({why}); fsync does, and so does `sync {0}`, \
+         which makes all changes of the mount durable",
+        at.display()
+    )
+}
+
+/// This kernel's limitation of shared mappings, if it has one.
+pub(super) fn mmap_limitation(mount: &Mount) -> Option<&'static str> {
+    if !mount.maps_shared() {
+        return Some(
+            "mmap with MAP_SHARED fails on this kernel, and some databases need it: use Linux 6.16 \
+             or later, or -o pagecache for read-only mappings",
+        );
+    }
+    mount.replies().writes_copies().then_some(
+        "before Linux 6.16, late write-back of a shared writable mapping can overwrite another \
+         host's change to the same page: do not write to a file that another host maps writable",
+    )
+}
+
+/// The scope of flock and fcntl locks, which depends on the leader's version.
+pub(super) fn file_lock_scope(is_cluster_wide: bool) -> &'static str {
+    match is_cluster_wide {
+        true => "flock and fcntl locks apply on all hosts",
+        false => {
+            "the server is older than this client: flock and fcntl locks apply on this host only, \
+             until a newer server leads"
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The three waits of a mount's main thread: for a server, for the unmount, and for the farewell.
+
+use super::status::{Shared, Status};
+use super::{Config, NodeHandle, background, messages};
+use crate::admin::connection::why_no_server;
+use crate::daemon::exit_report::LastWord;
+use crate::failure::Failure;
+use crate::volume::device::system;
+use outrider_core::client::mount::MountState;
+use outrider_core::format::wire::message::Card;
+use outrider_hal::Clock;
+use outrider_hosted::fuse::Mount;
+use outrider_hosted::mount::NoServer;
+use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::sys::host::clock_ms;
+use outrider_hosted::sys::log;
+use outrider_hosted::sys::procfs::host_name;
+use outrider_hosted::sys::signals::{Request, Signals};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// How long the client waits for its first server, without `-o noserver`.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which the client's info is sent again: it includes the clock, which may be set.
+const CLIENT_INFO_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a client with nothing to lose waits for the answer to its farewell.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits until a server has accepted the client.
+pub(super) fn join(
+    config: &Config<'_>,
+    shared: &Shared,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
+    let Config { device, options, .. } = *config;
+    let name = device.display();
+    let timeout = config.no_server_timeout().unwrap_or(JOIN_TIMEOUT);
+    let deadline =
+        (options.no_server != Some(NoServer::Wait)).then(|| BootClock.now().plus(timeout));
+    loop {
+        let status = shared.status();
+        match status.state {
+            MountState::Mounted => return Ok(()),
+            MountState::Joining | MountState::Suspended => {}
+            MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
+                return Err(Failure::new(messages::state(device, status)));
+            }
+        }
+        let timed_out = deadline.is_some_and(|deadline| deadline <= BootClock.now());
+        if let Some(why) = status.rejection.and_then(|error| messages::rejection(error, timed_out))
+        {
+            return Err(Failure::new(format!("{name}: {why}")));
+        }
+        if timed_out && options.snapshot {
+            return Err(Failure::new(format!("{name} does not respond; see the system log")));
+        }
+        if timed_out {
+            let hint = if options.read_only { messages::SNAPSHOT_HINT } else { "" };
+            return Err(Failure::new(why_no_server(device, config.volume) + hint));
+        }
+        let request = signals.wait(&shared.main_waker, deadline);
+        if request.map_err(|error| system(device, "mount", &error))?.is_some() {
+            return Err(messages::interrupted(device));
+        }
+    }
+}
+
+/// Reports that the mount at the absolute path `at` is usable. Then handles signals and logs
+/// changes of state until it is unmounted, by this process or another.
+pub(super) fn serve(
+    config: &Config<'_>,
+    mount: Mount,
+    at: &Path,
+    node: &NodeHandle,
+    shared: &Arc<Shared>,
+    signals: &mut Signals,
+    exit_report: &mut LastWord,
+) -> io::Result<()> {
+    if let Some(limitation) = messages::mmap_limitation(&mount) {
+        log::notice(limitation);
+    }
+    let mount = Arc::new(mount);
+    let ended = Arc::new(AtomicBool::new(false));
+    // After DESTROY this thread keeps the connection open until the process exits.
+    let waiter = {
+        let (mount, shared, ended) = (Arc::clone(&mount), Arc::clone(shared), Arc::clone(&ended));
+        std::thread::Builder::new().name("unmount-wait".to_owned()).spawn(move || {
+            mount.wait();
+            ended.store(true, Ordering::SeqCst);
+            shared.main_waker.ring();
+        })?
+    };
+    let reported = if config.background {
+        background::detach()
+    } else {
+        log::notice(&format!("{} is mounted at {}", config.device.display(), config.dir.display()));
+        Ok(())
+    };
+    signals.forget_reader();
+    // If the parent process has not learned of the mount, undo it.
+    let mut request = reported.is_err().then_some(Request::First);
+    let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
+    let mut info_due = BootClock.now();
+    while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
+        if info_due <= BootClock.now() {
+            node.with(|node, now| node.introduce(now, &client_info(at)));
+            info_due = BootClock.now().plus(CLIENT_INFO_INTERVAL);
+        }
+        match request {
+            Some(Request::First) if mount.unmount().is_err() => mount.detach()?,
+            Some(Request::Again) => mount.abort()?,
+            Some(Request::First) | None => {}
+        }
+        let status = shared.status();
+        if status.has_file_locks != has_file_locks && mount.has_locks() {
+            has_file_locks = status.has_file_locks;
+            log::notice(messages::file_lock_scope(has_file_locks));
+        }
+        if status.state != logged_state {
+            logged_state = status.state;
+            log_state(config.dir, status, exit_report);
+        }
+        request = signals.wait(&shared.main_waker, Some(info_due))?;
+    }
+    if !mount.is_destroyed() {
+        // The connection has ended, so this does not block.
+        let _ = waiter.join();
+    }
+    // An unmount empties the kernel's caches. After an abort they stay until their TTL expires.
+    if !mount.was_aborted() {
+        node.with(|node, now| node.all_forgotten(now));
+    }
+    reported
+}
+
+fn log_state(dir: &Path, status: Status, exit_report: &mut LastWord) {
+    let message = messages::state(dir, status);
+    match status.state {
+        MountState::Evicted | MountState::Refused => {
+            // A lazy unmount does not wait for the final report.
+            let _ = exit_report.say(&message);
+            log::error(&format!("{message}; unmount the file system"));
+        }
+        MountState::Suspended => log::warn(&message),
+        MountState::Leaving | MountState::Left => log::info(&message),
+        MountState::Joining | MountState::Mounted => log::notice(&message),
+    }
+}
+
+/// The host name, mount point and clock that `outrider status` shows for this client.
+fn client_info(at: &Path) -> Card {
+    Card::new(&host_name(), at.as_os_str().as_encoded_bytes(), clock_ms())
+}
+
+/// Waits until the client has left the volume.
+pub(super) fn leave(device: &Path, shared: &Shared, signals: &mut Signals) -> Result<(), Failure> {
+    let failed = |error| system(device, "leave", &error);
+    let deadline = BootClock.now().plus(FAREWELL_TIMEOUT);
+    loop {
+        let (status, now) = (shared.status(), BootClock.now());
+        let until = match status.state {
+            MountState::Left => return Ok(()),
+            MountState::Evicted | MountState::Refused => {
+                if status.farewell_acknowledged || deadline <= now {
+                    return Err(Failure::new(messages::state(device, status)));
+                }
+                Some(deadline)
+            }
+            MountState::Leaving if status.lacks_only_farewell => {
+                if deadline <= now {
+                    log::warn(&format!(
+                        "{}: no server can be reached; all changes are durable, so this client \
+                         exits, and the servers will treat it as crashed",
+                        device.display()
+                    ));
+                    return Ok(());
+                }
+                Some(deadline)
+            }
+            MountState::Joining
+            | MountState::Mounted
+            | MountState::Suspended
+            | MountState::Leaving => None,
+        };
+        if signals.wait(&shared.main_waker, until).map_err(failed)? == Some(Request::Again) {
+            return Err(Failure::new(format!(
+                "{}: exited before all changes were durable; the leader will evict this client",
+                device.display()
+            )));
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Construction of a mount's node and of its FUSE mount, from the mount options.
+
+use super::{Config, Requests, source};
+use crate::daemon::snapshot;
+use crate::daemon::superblock::Handler;
+use crate::failure::Failure;
+use crate::volume::device::system;
+use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::client::mount::{
+    Mount as Node, MountConfig, MountLimits, MountTiming, StartError,
+};
+use outrider_core::pump::PumpLimits;
+use outrider_core::{net, quorum};
+use outrider_hal::{Clock, Entropy};
+use outrider_hosted::fuse::{self, Fuseblk, Mount};
+use outrider_hosted::mount::DataDevice;
+use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
+use outrider_hosted::platform::disk::{Access, FileDevice};
+use outrider_hosted::platform::memory::measured_region;
+use outrider_hosted::platform::net::TcpNetwork;
+use outrider_hosted::platform::node::HostedPump;
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::write_behind::Behind;
+use outrider_hosted::sys::host::machine;
+use outrider_hosted::sys::log::warn;
+use outrider_hosted::sys::mountinfo::marker::Marker;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The lease divided by this is the TTL of the kernel's dentries and attributes. If they cannot be
+/// invalidated, other clients wait slightly longer than the TTL for the locks.
+const TTLS_PER_LEASE: u32 = 3;
+
+type Pump = HostedPump<Node<'static>>;
+
+pub(super) fn timing(config: &Config<'_>) -> MountTiming {
+    MountTiming::of_recovery(config.volume.fields().limits.recovery())
+}
+
+/// The TTL of the kernel's dentries and attributes.
+pub(super) fn cache_ttl(config: &Config<'_>) -> Duration {
+    if config.options.cache { timing(config).lease / TTLS_PER_LEASE } else { Duration::ZERO }
+}
+
+/// Opens the device and builds the node. Also returns the device handle for file data.
+pub(super) fn build_node(config: &Config<'_>, waker: &Bell) -> Result<(Pump, DataDevice), Failure> {
+    let path = config.device;
+    let failed = |error| system(path, "mount", &error);
+    let access = if config.options.read_only { Access::ReadOnly } else { Access::ReadWrite };
+    let write_behind = Arc::<Behind>::default();
+    let device = FileDevice::open_behind(path, access, waker.clone(), Arc::clone(&write_behind));
+    let device = device.map_err(failed)?;
+    let data = DataDevice::open(path, access).map_err(failed)?.with_behind(write_behind);
+    let mut pump = carve(config, &node_config(config)?, device)?;
+    if config.options.snapshot {
+        let snapshot = snapshot::read(path, config.volume)?;
+        if !pump.node_mut().freeze(BootClock.now(), &snapshot) {
+            return Err(Failure::new(format!(
+                "the newest root of {} refers to an invalid manifest; run outrider check",
+                path.display()
+            )));
+        }
+    }
+    Ok((pump, data))
+}
+
+fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
+    let volume = config.volume;
+    let entropy = SystemEntropy::open();
+    let mut entropy =
+        entropy.map_err(|error| Failure::new(format!("cannot read /dev/urandom: {error}")))?;
+    let (mut nonce, mut secret) = ([0; 16], [0; 32]);
+    entropy.fill(&mut nonce);
+    entropy.fill(&mut secret);
+    let machine = machine(volume)
+        .map_err(|error| Failure::new(format!("cannot identify this host: {error}")))?;
+    Ok(MountConfig {
+        volume: *volume,
+        quorum: quorum::Timing::of_lease(volume.fields().limits.lease_ms.get()),
+        net: net::Timing::DEFAULT,
+        timing: timing(config),
+        nonce,
+        machine,
+        secret,
+        read_only: config.options.read_only,
+    })
+}
+
+/// Allocates all of the node's memory, and builds the node in it.
+fn carve(
+    config: &Config<'_>,
+    node_config: &MountConfig,
+    device: FileDevice,
+) -> Result<Pump, Failure> {
+    let name = config.device.display();
+    let refused = |error| {
+        Failure::new(match error {
+            StartError::Memory => format!("not enough memory to mount {name}"),
+            StartError::Limits(what) => format!("cannot mount {name}: unsupported limit: {what:?}"),
+            StartError::Timing => format!("cannot mount {name}: its timeouts are inconsistent"),
+            StartError::ReadOnly => format!(
+                "{name} has features that this program can only read; mount with -o ro, or use a \
+                 newer outrider"
+            ),
+        })
+    };
+    let full = |ArenaFull| refused(StartError::Memory);
+    let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
+    limits.locks.valid = cache_ttl(config);
+    limits.locks.believed = node_config.timing.lease / 10;
+    if !config.options.journal {
+        limits.journal_blocks = 0;
+    }
+    let mut measure = Arena::measuring();
+    Node::carve(&mut measure, &limits, node_config).map_err(refused)?;
+    Pump::measure(&pump, &mut measure).map_err(full)?;
+    let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
+    let mut arena = Arena::new(region).map_err(full)?;
+    let node = Node::carve(&mut arena, &limits, node_config).map_err(refused)?;
+    let network = TcpNetwork::new().map_err(|error| system(config.device, "mount", &error))?;
+    let pump = HostedPump::new(node, device, network, BootClock, pump, &mut arena);
+    pump.map_err(|_| full(ArenaFull))
+}
+
+/// Mounts the file system in the kernel, and publishes the marker for `outrider umount`.
+pub(super) fn mount_fuse(
+    config: &Config<'_>,
+    requests: &Arc<Requests>,
+    handler: &Arc<Handler>,
+) -> Result<Mount, Failure> {
+    if config.options.acl && !config.volume.has_acls() {
+        warn("-o acl has no effect: this volume was made without access control lists");
+    }
+    let mount = Mount::new(config.dir, &fuse_options(config), |replies| {
+        replies.handle_superblock_with(Arc::<Handler>::clone(handler));
+        requests.attach(replies);
+        Arc::clone(requests)
+    });
+    let marked = mount.and_then(|mount| {
+        *handler.marker() = Some(Marker::new(mount.device_number())?);
+        Ok(mount)
+    });
+    marked.map_err(|error| system(config.dir, "mount at", &error))
+}
+
+fn fuse_options(config: &Config<'_>) -> fuse::Options {
+    let options = config.options;
+    fuse::Options {
+        source: source(config.device),
+        read_only: options.read_only,
+        allow_other: options.allow_other,
+        nodev: options.nodev,
+        nosuid: options.nosuid,
+        noexec: options.noexec,
+        relatime: options.relatime,
+        nodiratime: options.nodiratime,
+        fuseblk: match options.fuseblk {
+            Some(true) => Fuseblk::Required,
+            None if !options.read_only => Fuseblk::Preferred,
+            Some(false) | None => Fuseblk::Never,
+        },
+        contexts: options.contexts.clone(),
+        // A snapshot mount has no server to arbitrate file locks.
+        file_locks: options.cluster_locks && !options.snapshot,
+        acls: config.volume.has_acls(),
+        idmap: options.idmap,
+        caches_mutable_files: options.page_cache == Some(true) || options.snapshot,
+        caching: match (options.cache, options.page_cache.unwrap_or(true)) {
+            (false, _) => fuse::Caching::Drops,
+            (true, false) => fuse::Caching::Keeps,
+            (true, true) => fuse::Caching::Reads,
+        },
+    }
+}

@@ -1,0 +1,83 @@
+//! State that the node's thread and the main thread of a mount share.
+
+use outrider_core::client::mount::{Mount as Node, MountState, Refusal};
+use outrider_core::format::wire::ErrorCode;
+use outrider_hosted::fuse::Connection;
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sync::locked;
+use std::io;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, OnceLock};
+
+/// A copy of the node's state, which can be read without the node's lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Status {
+    pub(super) state: MountState,
+    /// The reason for [`MountState::Refused`].
+    pub(super) refusal: Option<Refusal>,
+    /// The error with which a server last rejected the client's greeting.
+    pub(super) rejection: Option<ErrorCode>,
+    /// A server has acknowledged the farewell.
+    pub(super) farewell_acknowledged: bool,
+    /// The last server that accepted the client supports cluster-wide file locks.
+    pub(super) has_file_locks: bool,
+    /// The client is unmounting without a server, and has nothing to commit.
+    pub(super) lacks_only_farewell: bool,
+}
+
+impl Status {
+    const JOINING: Status = Status {
+        state: MountState::Joining,
+        refusal: None,
+        rejection: None,
+        farewell_acknowledged: false,
+        has_file_locks: false,
+        lacks_only_farewell: false,
+    };
+
+    pub(super) fn of(node: &Node<'static>) -> Status {
+        Status {
+            state: node.state(),
+            refusal: node.refusal(),
+            rejection: node.turned_away(),
+            farewell_acknowledged: node.has_parted(),
+            has_file_locks: node.has_file_locks(),
+            lacks_only_farewell: node.lacks_only_farewell(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    status: Mutex<Status>,
+    /// Set by the main thread to stop the node's thread, whatever the node's state.
+    pub(super) stop: AtomicBool,
+    /// The FUSE connection, once the file system is mounted.
+    pub(super) connection: OnceLock<Connection>,
+    /// Wakes the main thread.
+    pub(super) main_waker: Bell,
+}
+
+impl Shared {
+    pub(super) fn new() -> io::Result<Shared> {
+        Ok(Shared {
+            status: Mutex::new(Status::JOINING),
+            stop: AtomicBool::new(false),
+            connection: OnceLock::new(),
+            main_waker: Bell::new()?,
+        })
+    }
+
+    pub(super) fn status(&self) -> Status {
+        *locked(&self.status)
+    }
+
+    /// Stores the status, and wakes the main thread if it has changed.
+    pub(super) fn publish(&self, new: Status) {
+        let mut status = locked(&self.status);
+        if *status != new {
+            *status = new;
+            self.main_waker.ring();
+        }
+    }
+}

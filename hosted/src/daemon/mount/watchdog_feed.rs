@@ -1,0 +1,104 @@
+//! A mount's reports to its watchdog, and the restart of a watchdog that has exited.
+
+use super::Config;
+use super::setup::{cache_ttl, timing};
+use crate::daemon::watchdog::{ClientName, Report, Watchdog, WatchedMount, mount_grace};
+use crate::failure::Failure;
+use crate::volume::device::system;
+use outrider_core::client::mount::Mount as Node;
+use outrider_core::lock::client::kernel_cache::believed_for;
+use outrider_hal::Instant;
+use outrider_hosted::fuse::Connection;
+use outrider_hosted::sys::log::warn;
+use std::io;
+use std::time::Duration;
+
+/// Interval of the reports of a client that has no lease and still has I/O in flight.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct WatchdogFeed {
+    /// `None` with `-o nowatchdog` or `-o snapshot`, and after a failed restart.
+    watchdog: Option<Watchdog>,
+    report: Report,
+    /// Known once a server has accepted the client.
+    name: Option<ClientName>,
+    mount: WatchedMount,
+    grace: Duration,
+    system_log: bool,
+}
+
+impl WatchdogFeed {
+    /// Starts the watchdog, if the mount has one.
+    pub(super) fn start(config: &Config<'_>) -> Result<WatchdogFeed, Failure> {
+        let device = std::path::absolute(config.device);
+        let device = device.map_err(|error| system(config.device, "mount", &error))?;
+        let recovery = config.volume.fields().limits.recovery();
+        let mut feed = WatchdogFeed {
+            watchdog: None,
+            report: Report::Idle,
+            name: None,
+            mount: WatchedMount { device, cache_expiry: believed_for(cache_ttl(config)) },
+            grace: mount_grace(timing(config).lease, recovery),
+            system_log: config.background,
+        };
+        if config.options.witness && !config.options.snapshot {
+            feed.watchdog = Some(feed.spawn().map_err(|error| {
+                let remedy = "use -o nowatchdog to mount without one";
+                Failure::new(format!("cannot start a watchdog: {error}; {remedy}"))
+            })?);
+        }
+        Ok(feed)
+    }
+
+    fn spawn(&self) -> io::Result<Watchdog> {
+        Watchdog::start(self.grace, self.system_log, Some(&self.mount))
+    }
+
+    /// Updates the report from the node. Returns when the next heartbeat is due.
+    pub(super) fn collect(&mut self, now: Instant, node: &Node<'static>) -> Option<Instant> {
+        let nonce = node.config().nonce;
+        self.name = node.client().map(|client| ClientName { client, nonce });
+        self.report = match (node.lease_end(), self.report) {
+            (Some(end), _) => Report::Active(end),
+            (None, _) if node.is_quiet() => Report::Idle,
+            (None, Report::Suspended(since)) if now.since(since) < HEARTBEAT_INTERVAL => {
+                self.report
+            }
+            (None, _) => Report::Suspended(now),
+        };
+        match self.report {
+            Report::Suspended(since) => Some(since.plus(HEARTBEAT_INTERVAL)),
+            Report::Idle | Report::Active(_) => None,
+        }
+    }
+
+    /// Sends what has changed. Called without the node's lock.
+    pub(super) fn deliver(&mut self, connection: Option<Connection>) {
+        let Some(watchdog) = &mut self.watchdog else { return };
+        let named = self.name.map_or(Ok(()), |name| watchdog.send_name(name));
+        let shared = connection.map_or(Ok(()), |connection| watchdog.send_connection(connection));
+        if named.and(shared).and_then(|()| watchdog.report(self.report)).is_ok() {
+            return;
+        }
+        // Exiting would harm the mount's users more than a moment without a watchdog.
+        self.watchdog.take().into_iter().for_each(Watchdog::reap);
+        match self.spawn() {
+            Ok(mut watchdog) => {
+                warn("watchdog exited; restarted it");
+                // If the new one has exited too, the next report detects that.
+                let _ = self.name.map_or(Ok(()), |name| watchdog.send_name(name));
+                let _ = watchdog.report(self.report);
+                self.watchdog = Some(watchdog);
+            }
+            Err(error) => warn(&format!("watchdog exited, and cannot be restarted: {error}")),
+        }
+    }
+
+    /// Cancels the watchdog's report to the leader.
+    pub(super) fn client_left(&mut self) {
+        if let Some(watchdog) = &mut self.watchdog {
+            // A watchdog that has exited reports nothing either.
+            let _ = watchdog.send_left();
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The server process: start-up and shutdown, in order.
+//!
+//! A mount's embedded server is this process too. It is connected to the mount by its standard
+//! input and output; see [`super::embedded_server`].
+//!
+//! # Invariants
+//!
+//! * Nothing is written to the device unless it holds a volume that this program may write, `slot`
+//!   is configured, and no other server on this host holds the slot.
+//! * All memory is allocated before the node's first step.
+//! * The exit code is 0 only if a shutdown was requested and the quorum block records it.
+
+mod driver;
+mod event_log;
+pub(crate) mod io_lifetime;
+mod main_loop;
+mod setup;
+
+use super::embedded_server::FAILED;
+use super::fence::{fencer, is_program};
+use super::metrics_exporter::Beside;
+use super::watchdog::{Watchdog, server_grace};
+use crate::failure::Failure;
+use crate::volume::device::{Image, system};
+use crate::volume::exclusive::acquire::{check_writable, hold};
+use driver::ServerDriver;
+use event_log::EventLog;
+use io_lifetime::IoLifetime;
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::super_block::Super;
+use outrider_core::quorum::Vouched;
+use outrider_core::server::Server;
+use outrider_hal::Endpoint;
+use outrider_hosted::platform::node::Runner;
+use outrider_hosted::platform::pause::watch_or_tell;
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sys::host::machine;
+use outrider_hosted::sys::log::control;
+use outrider_hosted::sys::signals::Signals;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+type Node = Server<'static>;
+
+/// How the server ended: cleanly, or with a message for the operator.
+type Outcome = Result<(), String>;
+
+/// The parameters of a server.
+pub(crate) struct Config<'a> {
+    pub(crate) device: &'a Path,
+    pub(crate) slot: Slot,
+    /// The address to listen on, if it is not the slot's.
+    pub(crate) listen: Option<SocketAddr>,
+    /// The operator's confirmation that the slot's previous server is fenced.
+    pub(crate) fenced: Option<Vouched>,
+    /// The fencing program.
+    pub(crate) fence: Option<&'a Path>,
+    pub(crate) metrics: Option<SocketAddr>,
+    pub(crate) watchdog: bool,
+    /// The parent process is a mount.
+    pub(crate) embedded: bool,
+    /// The watchdog logs to the system log.
+    pub(crate) system_log: bool,
+}
+
+/// Runs the server until it shuts down, and returns the exit code. An embedded server reports its
+/// error to the mount instead of returning it.
+pub(crate) fn run(config: &Config<'_>) -> Result<u8, Failure> {
+    match serve(config) {
+        Ok(()) => Ok(0),
+        Err(Failure { status, what }) if config.embedded => {
+            main_loop::send_to_mount(&format!("{FAILED}{what}"));
+            Ok(status)
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+/// The configured address of a slot. Fails if the volume has no such slot.
+pub(crate) fn check_slot(device: &Path, volume: &Super, slot: Slot) -> Result<Endpoint, Failure> {
+    volume.voter(slot.number()).ok_or_else(|| {
+        let is_configured = |slot: &&Slot| volume.voter(slot.number()).is_some();
+        let slots: Vec<_> = Slot::ALL.iter().filter(is_configured).map(Slot::to_string).collect();
+        Failure::new(format!(
+            "{} has no server in slot {slot}; configured slots: {}",
+            device.display(),
+            slots.join(", ")
+        ))
+    })
+}
+
+fn serve(config: &Config<'_>) -> Result<(), Failure> {
+    let Config { device, slot, .. } = *config;
+    let failed = |error| system(device, "serve", &error);
+    let volume = Image::open(device)?.volume_to_use()?;
+    let configured = check_slot(device, &volume, slot)?;
+    if let Some(program) = config.fence.filter(|program| !is_program(program)) {
+        let program = program.display();
+        return Err(Failure::new(format!("--fence: {program} is not an executable file")));
+    }
+    check_writable(device, "")?;
+    let metrics = config.metrics.map(Beside::listen).transpose()?;
+    let _exclusive = hold(device, &volume)?;
+    let slot_locks = setup::lock_slot(config, &volume)?;
+    let lifetime = IoLifetime::of(device, &volume);
+    let node_config = setup::node_config(config, &volume, slot_locks.exclusion(), &lifetime)?;
+    lifetime.log(device, slot);
+    control::serve(device, &control::Role::Server(slot.number().into())).map_err(failed)?;
+    let mut signals = Signals::catch().map_err(failed)?;
+
+    let (node_waker, main_waker) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
+    let pump = setup::build_node(device, &node_config, &node_waker)?;
+    let grace = server_grace(Duration::from_millis(node_config.quorum.lease_ms.into()));
+    let watchdog = config.watchdog.then(|| Watchdog::start(grace, config.system_log, None));
+    let watchdog = watchdog.transpose().map_err(|error| {
+        let remedy = "use --no-watchdog to run without one";
+        Failure::new(format!("cannot start a watchdog: {error}; {remedy}"))
+    })?;
+    let own = machine(&volume).map_err(failed)?;
+    let (fence_queue, fencer) = config.fence.map(|path| fencer(path, device, &volume, own)).unzip();
+    let log = EventLog::new(slot, config.listen.map_or(configured, Endpoint::from));
+    let (driver, outcome) = ServerDriver::new(config, log, watchdog, fence_queue, &main_waker);
+    let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
+    if let Some(metrics) = metrics {
+        metrics.serve(device.to_owned(), || None).map_err(failed)?;
+    }
+    let node = runner.handle();
+    let on_result = move |client, is_fenced| {
+        node.with(|server, now| server.fenced(now, client, is_fenced));
+    };
+    let fencer = fencer.map(|fencer| fencer.start(on_result)).transpose().map_err(failed)?;
+    watch_or_tell().map_err(failed)?;
+
+    let outcome = match config.embedded {
+        true => main_loop::embedded(runner, &mut signals, &main_waker, &outcome),
+        false => main_loop::standalone(runner, &mut signals, &main_waker, &outcome, device),
+    };
+    let outcome = outcome.map_err(failed)?;
+    // The thread kills a fencing program that still runs. After a second signal, do not wait.
+    drop(fencer.filter(|_| outcome.is_ok()).map(JoinHandle::join));
+    outcome.map_err(|what| Failure::new(format!("{}: {what}", device.display())))
+}

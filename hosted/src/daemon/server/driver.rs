@@ -1,0 +1,143 @@
+//! The driver of a server's node: passes the core's output to the log, the watchdog, the fencing
+//! thread and the service manager.
+//!
+//! On each turn, `collect` takes the output under the node's lock, and `deliver` passes it on
+//! without the lock.
+
+use super::event_log::{EventLog, describe_role};
+use super::{Config, Node, Outcome};
+use crate::daemon::fence::FenceQueue;
+use crate::daemon::watchdog::{Report, Watchdog};
+use outrider_core::quorum::Role;
+use outrider_core::server::Fence;
+use outrider_hal::Instant;
+use outrider_hosted::platform::node::{Next, Owner};
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sys::log::Level;
+use outrider_hosted::sys::sd_notify;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+pub(super) struct ServerDriver {
+    log: EventLog,
+    watchdog: Option<Watchdog>,
+    /// The next report to the watchdog.
+    report: Report,
+    /// A report could not be sent.
+    watchdog_lost: bool,
+    is_in_quorum: bool,
+    role: Role,
+    /// `role` has changed since the last `deliver`.
+    role_changed: bool,
+    /// An embedded server does not notify the service manager, whose service is the mount.
+    embedded: bool,
+    outcome: Option<Outcome>,
+    outcome_sender: Option<SyncSender<Outcome>>,
+    main_waker: Bell,
+    fence_queue: Option<FenceQueue>,
+    /// The next client to fence.
+    fence: Option<Fence>,
+}
+
+impl ServerDriver {
+    /// Also returns the channel on which the driver sends the outcome when it is dropped.
+    pub(super) fn new(
+        config: &Config<'_>,
+        log: EventLog,
+        watchdog: Option<Watchdog>,
+        fence_queue: Option<FenceQueue>,
+        main_waker: &Bell,
+    ) -> (ServerDriver, Receiver<Outcome>) {
+        let (sender, receiver) = sync_channel(1);
+        let driver = ServerDriver {
+            log,
+            watchdog,
+            report: Report::Idle,
+            watchdog_lost: false,
+            is_in_quorum: false,
+            role: Role::Starting,
+            role_changed: false,
+            embedded: config.embedded,
+            outcome: None,
+            outcome_sender: Some(sender),
+            main_waker: main_waker.clone(),
+            fence_queue,
+            fence: None,
+        };
+        (driver, receiver)
+    }
+}
+
+impl Owner<Node> for ServerDriver {
+    fn collect(&mut self, now: Instant, server: &mut Node) -> Next {
+        while let Some(event) = server.poll_event() {
+            if let Some(outcome) = self.log.on_event(event) {
+                self.outcome.get_or_insert(outcome);
+            }
+        }
+        if self.fence_queue.is_some() && self.fence.is_none() {
+            self.fence = server.poll_fence(now);
+        }
+        self.log.check_health(server);
+        if is_in_quorum(server) != self.is_in_quorum {
+            self.is_in_quorum = !self.is_in_quorum;
+            self.main_waker.ring();
+        }
+        if server.voter().role() != self.role {
+            self.role = server.voter().role();
+            self.role_changed = true;
+        }
+        self.report = match (server.voter().lease_end(), self.report) {
+            (Some(until), _) => Report::Active(until),
+            (None, _) if server.is_quiet() => Report::Idle,
+            (None, Report::Suspended(since)) => Report::Suspended(since),
+            (None, Report::Idle | Report::Active(_)) => Report::Suspended(now),
+        };
+        if self.watchdog_lost && self.outcome.is_none() {
+            self.outcome = Some(Err("watchdog exited; restart the server".to_owned()));
+            server.stop();
+            return Next::Again;
+        }
+        if server.is_over() { Next::End } else { Next::Sleep }
+    }
+
+    fn deliver(&mut self) {
+        if let (Some(queue), Some(fence)) = (&self.fence_queue, self.fence.take()) {
+            queue.push(fence);
+        }
+        if let Some(watchdog) = &mut self.watchdog {
+            self.watchdog_lost |= watchdog.report(self.report).is_err();
+        }
+        let role = std::mem::take(&mut self.role_changed).then(|| describe_role(self.role));
+        if let Some(role) = &role {
+            self.log.push(Level::Info, role.clone());
+        }
+        self.log.flush();
+        if let Some(role) = role.filter(|_| !self.embedded) {
+            sd_notify::status(&role);
+            if self.is_in_quorum {
+                sd_notify::ready();
+            }
+        }
+    }
+}
+
+impl Drop for ServerDriver {
+    /// The node's thread is ending, for whatever reason.
+    fn drop(&mut self) {
+        self.log.flush();
+        // The sender is dropped before the wakeup, so the main thread sees a missing outcome too.
+        if let (Some(sender), Some(outcome)) = (self.outcome_sender.take(), self.outcome.take()) {
+            // After a second signal the main thread no longer waits.
+            let _ = sender.send(outcome);
+        }
+        self.main_waker.ring();
+    }
+}
+
+/// Whether the server holds its slot and takes part in elections.
+pub(super) fn is_in_quorum(server: &Node) -> bool {
+    match server.voter().role() {
+        Role::Following | Role::Standing(_) | Role::Leading(_) | Role::Draining(_) => true,
+        Role::Starting | Role::Stopping | Role::Stopped | Role::Refused(_) => false,
+    }
+}

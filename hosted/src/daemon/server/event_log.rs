@@ -1,0 +1,156 @@
+//! A server's operator messages. They are collected under the node's lock, and written without it.
+
+use super::{Node, Outcome};
+use outrider_core::format::ClientId;
+use outrider_core::format::quorum::Slot;
+use outrider_core::quorum::{Refusal, Role, Trouble};
+use outrider_core::server::ServerEvent;
+use outrider_hal::Endpoint;
+use outrider_hosted::sys::host::show_id;
+use outrider_hosted::sys::log::{self, Level};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
+
+pub(super) struct EventLog {
+    slot: Slot,
+    /// The address that the server listens on.
+    endpoint: Endpoint,
+    /// Messages that are not written yet.
+    lines: Vec<(Level, String)>,
+    connected: BTreeSet<ClientId>,
+    /// The quorum block problem that was logged last.
+    trouble: Option<Trouble>,
+    /// A failure to listen has been logged, and the server has not listened since.
+    cannot_listen: bool,
+    listen_failures: u64,
+    /// A `Listening` event, held back until the socket is open.
+    listening: Option<ServerEvent>,
+}
+
+impl EventLog {
+    pub(super) fn new(slot: Slot, endpoint: Endpoint) -> EventLog {
+        EventLog {
+            slot,
+            endpoint,
+            lines: Vec::new(),
+            connected: BTreeSet::new(),
+            trouble: None,
+            cannot_listen: false,
+            listen_failures: 0,
+            listening: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, level: Level, line: String) {
+        self.lines.push((level, line));
+    }
+
+    pub(super) fn flush(&mut self) {
+        for (level, line) in self.lines.drain(..) {
+            log::at(level, &format!("slot {}: {line}", self.slot));
+        }
+    }
+
+    /// Records an event. Returns the outcome if the event ends the server.
+    pub(super) fn on_event(&mut self, event: ServerEvent) -> Option<Outcome> {
+        let (mut level, mut outcome) = (event.level(), None);
+        match event {
+            ServerEvent::Listening(..) => {
+                self.listening = Some(event);
+                return None;
+            }
+            ServerEvent::Up(client) => {
+                self.connected.insert(client);
+            }
+            ServerEvent::Down(client, _) => {
+                self.connected.remove(&client);
+            }
+            // A client that leaves while connected has unmounted. Any other has been fenced.
+            ServerEvent::Left(client) if self.connected.remove(&client) => level = Level::Info,
+            ServerEvent::Stopped(Ok(())) => outcome = Some(Ok(())),
+            ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)) => {
+                return Some(Err(format!("slot {}: {event}{}", self.slot, fenced_hint(event))));
+            }
+            _ => {}
+        }
+        self.push(level, event.to_string());
+        outcome
+    }
+
+    /// Records the start and the end of problems with the listening socket and the quorum blocks.
+    pub(super) fn check_health(&mut self, server: &Node) {
+        let failures = server.counters().listen_failures;
+        if server.is_listening() {
+            self.cannot_listen = false;
+        } else if failures > self.listen_failures && !self.cannot_listen {
+            self.cannot_listen = true;
+            self.push(Level::Warning, listen_failure(self.endpoint));
+        }
+        self.listen_failures = failures;
+        if let Some(event) = self.listening.take_if(|_| server.is_listening()) {
+            self.push(event.level(), event.to_string());
+        }
+        let trouble = server.voter().trouble();
+        if trouble != self.trouble {
+            self.trouble = trouble;
+            let level = if trouble.is_some() { Level::Warning } else { Level::Notice };
+            self.push(level, describe_trouble(self.slot, trouble));
+        }
+    }
+}
+
+fn describe_trouble(own: Slot, trouble: Option<Trouble>) -> String {
+    match trouble {
+        None => "the quorum blocks are usable again".to_owned(),
+        Some(Trouble::OwnWrite(error)) => {
+            format!("cannot write this slot's quorum block ({error:?}); retrying")
+        }
+        Some(Trouble::Blind(slot)) if slot == own => {
+            "this slot's quorum block is unreadable or corrupt; a corrupt block is rewritten after \
+             the longest lease, if no other server can have used it"
+                .to_owned()
+        }
+        Some(Trouble::Blind(slot)) => format!(
+            "the quorum block of slot {slot} is unreadable or corrupt, so no leader can be \
+             elected; start that slot's server"
+        ),
+    }
+}
+
+/// The role, for the log and for `systemctl status`.
+pub(super) fn describe_role(role: Role) -> String {
+    match role {
+        Role::Starting => "checking that the slot is free".to_owned(),
+        Role::Following => "standby; outrider status shows the leader".to_owned(),
+        Role::Standing(term) => format!("candidate in term {term}"),
+        Role::Leading(term) => format!("leader in term {term}"),
+        Role::Draining(term) => format!("stepping down from term {term}"),
+        Role::Stopping | Role::Stopped => "shutting down".to_owned(),
+        Role::Refused(_) => "not part of the quorum".to_owned(),
+    }
+}
+
+/// The cause of a failure to listen, and the remedy.
+fn listen_failure(at: Endpoint) -> String {
+    let why = match TcpListener::bind(SocketAddr::from(at)).map_err(|error| error.kind()) {
+        Err(ErrorKind::AddrInUse) => {
+            "the port is in use; stop the other program, or set another port with outrider tune -Q"
+        }
+        Err(ErrorKind::AddrNotAvailable) => {
+            "this host does not have that address; start the slot's server on the host that has it"
+        }
+        Ok(_) | Err(_) => "check that this host has the address and that the port is free",
+    };
+    format!("cannot listen on {at}, retrying every second: {why}")
+}
+
+/// The end of a refusal's message, if `--fenced` is the remedy.
+fn fenced_hint(event: ServerEvent) -> String {
+    let id = match event {
+        ServerEvent::Refused(Refusal::Unproven { incarnation, .. }) => show_id(incarnation.0),
+        ServerEvent::Refused(Refusal::Damaged) => "any".to_owned(),
+        _ => return String::new(),
+    };
+    format!(" and start outrider server with --fenced {id}")
+}

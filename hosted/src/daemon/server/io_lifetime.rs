@@ -1,0 +1,49 @@
+//! The I/O lifetime: how long a write of an unfenced client may still reach the device.
+
+use crate::volume::exclusive::holders::number;
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::super_block::Super;
+use outrider_core::server::ServerTiming;
+use outrider_hosted::platform::io_timeout::held_for;
+use outrider_hosted::sys::log::notice;
+use std::path::Path;
+use std::time::Duration;
+
+/// The two sources of the I/O lifetime.
+pub(crate) struct IoLifetime {
+    /// The volume's setting.
+    volume: Duration,
+    /// The longest I/O timeout of the block device's drivers on this host.
+    pub(crate) device: Option<Duration>,
+    is_file: bool,
+}
+
+impl IoLifetime {
+    pub(crate) fn of(path: &Path, volume: &Super) -> IoLifetime {
+        let device = number(path);
+        IoLifetime {
+            volume: ServerTiming::of(volume).io_lifetime,
+            device: device.and_then(|device| held_for(Path::new("/sys"), device)),
+            is_file: device.is_none(),
+        }
+    }
+
+    /// The value that a server on this host uses.
+    pub(crate) fn longest(&self) -> Duration {
+        self.device.map_or(self.volume, |device| device.max(self.volume))
+    }
+
+    /// Logs the value if the device's timeout exceeds the volume's setting, or is unknown.
+    pub(super) fn log(&self, path: &Path, slot: Slot) {
+        let (name, seconds) = (path.display(), self.longest().as_secs());
+        let source = match self.device {
+            Some(device) if device > self.volume => format!("the I/O timeout of {name}"),
+            None if !self.is_file => format!("the volume's setting; {name} reports no I/O timeout"),
+            Some(_) | None => return,
+        };
+        notice(&format!(
+            "slot {slot}: I/O lifetime: {seconds} s ({source}); file ranges that an unfenced \
+             client could overwrite stay locked for that long"
+        ));
+    }
+}

@@ -1,0 +1,148 @@
+//! Locking of the quorum slot on this host, and construction of a server's node.
+
+use super::io_lifetime::IoLifetime;
+use super::{Config, Node};
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::device::{Image, system};
+use crate::volume::exclusive::in_use::QuorumBlocks;
+use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::format::super_block::Super;
+use outrider_core::net;
+use outrider_core::pump::PumpLimits;
+use outrider_core::quorum::{Exclusion, Timing, Vouched};
+use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming, StartError};
+use outrider_hal::{Clock, Endpoint, Entropy};
+use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
+use outrider_hosted::platform::disk::{Access, FileDevice};
+use outrider_hosted::platform::memory::measured_region;
+use outrider_hosted::platform::net::{TcpNetwork, allow_connections};
+use outrider_hosted::platform::node::HostedPump;
+use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::sys::host::{self, FileLock, SlotLock, lock_in_file};
+use outrider_hosted::sys::log::{notice, warn};
+use std::path::Path;
+use std::time::Duration;
+
+/// How long an embedded server waits for its slot. The server of a killed mount exits by itself.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The locks that keep other servers out of the slot, for as long as this exists.
+pub(super) struct SlotLocks {
+    file: FileLock,
+    _host: SlotLock,
+}
+
+impl SlotLocks {
+    /// The servers that these locks exclude.
+    pub(super) fn exclusion(&self) -> Exclusion {
+        if matches!(self.file, FileLock::Held(_)) { Exclusion::Volume } else { Exclusion::Host }
+    }
+}
+
+pub(super) fn lock_slot(config: &Config<'_>, volume: &Super) -> Result<SlotLocks, Failure> {
+    let Config { device, slot, .. } = *config;
+    let failed = |error| system(device, "serve", &error);
+    let in_use = || {
+        let name = device.display();
+        Failure::new(format!(
+            "slot {slot} of {name} is in use on this host; stop that server first"
+        ))
+    };
+    let deadline = BootClock.now().plus(SLOT_TIMEOUT);
+    let host = loop {
+        match SlotLock::take(device, volume, slot).map_err(failed)? {
+            Some(lock) => break lock,
+            None if !config.embedded || BootClock.now() >= deadline => return Err(in_use()),
+            None => std::thread::sleep(SLOT_POLL_INTERVAL),
+        }
+    };
+    match lock_in_file(device, slot).map_err(failed)? {
+        FileLock::InUse => Err(in_use()),
+        file @ (FileLock::Held(_) | FileLock::Unproven) => Ok(SlotLocks { file, _host: host }),
+    }
+}
+
+pub(super) fn node_config(
+    config: &Config<'_>,
+    volume: &Super,
+    exclusion: Exclusion,
+    lifetime: &IoLifetime,
+) -> Result<ServerConfig, Failure> {
+    let failed = |error| Failure::new(format!("cannot identify this host: {error}"));
+    let mut entropy = SystemEntropy::open().map_err(failed)?;
+    let exited_here = || {
+        let blocks = Image::open(config.device).and_then(|image| QuorumBlocks::read(&image));
+        blocks.ok()?.ended_here(volume, config.slot)
+    };
+    let fenced = config.fenced.or_else(exited_here).unwrap_or(Vouched::Nothing);
+    let identity = host::identity(volume, &mut entropy, fenced, exclusion).map_err(failed)?;
+    let mut secret = [0; 32];
+    entropy.fill(&mut secret);
+    Ok(ServerConfig {
+        volume: *volume,
+        slot: config.slot,
+        listen: config.listen.map(Endpoint::from),
+        identity,
+        quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),
+        net: net::Timing::DEFAULT,
+        timing: ServerTiming { io_lifetime: lifetime.longest(), ..ServerTiming::of(volume) },
+        secret,
+    })
+}
+
+/// Opens the device, allocates all of the node's memory, and builds the node in it.
+pub(super) fn build_node(
+    path: &Path,
+    config: &ServerConfig,
+    waker: &Bell,
+) -> Result<HostedPump<Node>, Failure> {
+    let name = path.display();
+    let device = FileDevice::open(path, Access::ReadWrite, waker.clone());
+    let device = device.map_err(|error| system(path, "open", &error))?;
+    let network = TcpNetwork::new().map_err(|error| system(path, "serve", &error))?;
+    let file_locks = outrider_core::file_locks::server::Limits::LARGE;
+    let limits = ServerLimits { file_locks, ..ServerLimits::of(&config.volume.fields().limits) };
+    // A connection that closes or is displaced keeps its stream a little longer.
+    let streams = limits.sessions.slots() + 16;
+    let pump = PumpLimits { streams, ..PumpLimits::DEFAULT };
+    if !allow_connections(streams) {
+        warn(&format!(
+            "slot {}: the open file limit is too low for {streams} connections; raise it \
+             (systemd: LimitNOFILE=)",
+            config.slot
+        ));
+    }
+    let refused = |error| {
+        Failure::new(match error {
+            StartError::Memory => format!("not enough memory to serve {name}"),
+            StartError::Limits(what) => {
+                format!("{name} exceeds a server's limits ({what:?}); use the defaults of mkfs")
+            }
+            StartError::Voter(what) => format!("cannot serve {name} from this slot: {what:?}"),
+            StartError::ReadOnly => {
+                format!("{name} has features that this program can only read; use a newer outrider")
+            }
+        })
+    };
+    let full = |ArenaFull| refused(StartError::Memory);
+    let mut measure = Arena::measuring();
+    Server::carve(&mut measure, &limits, config).map_err(refused)?;
+    let server_bytes = measure.bytes_eager();
+    HostedPump::<Node>::measure(&pump, &mut measure).map_err(full)?;
+    let bytes = measure.bytes_eager();
+    let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
+    let mut arena = Arena::new(region).map_err(full)?;
+    let server = Server::carve(&mut arena, &limits, config).map_err(refused)?;
+    let pump = HostedPump::new(server, device, network, BootClock, pump, &mut arena);
+    notice(&format!(
+        "slot {}: memory {}: {} for a server of {} clients, {} for {streams} connections",
+        config.slot,
+        size::show(bytes as u64),
+        size::show(server_bytes as u64),
+        limits.sessions.clients_max,
+        size::show((bytes - server_bytes) as u64),
+    ));
+    pump.map_err(|_| full(ArenaFull))
+}

@@ -1,0 +1,186 @@
+//! The watchdog process: reads the node's reports, and kills the node when one is overdue.
+
+use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
+use outrider_hal::{Clock, Instant};
+use outrider_hosted::fuse::Spare;
+use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::sys::log::warn;
+use outrider_hosted::sys::procfs::Process;
+use outrider_hosted::sys::signals::Signals;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, getppid, pidfd_open, pidfd_send_signal};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+/// A watchdog that notices a deadline this much too late was paused itself.
+const LATENESS_MAX: Duration = Duration::from_secs(1);
+
+/// How long the node may then take to report. It checks its clock within a second: see
+/// [`wait`](outrider_hosted::platform::wait::wait).
+const RESUME_GRACE: Duration = Duration::from_secs(3);
+
+/// Poll interval for detecting a killed mount process that cannot exit. The kernel sends no event
+/// for this.
+const ZOMBIE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+
+struct WatchdogState {
+    /// A pidfd of the node's process.
+    node: OwnedFd,
+    timer: OwnedFd,
+    grace: Duration,
+    last_report: Report,
+    /// The time by which the next report must arrive.
+    deadline: Option<Instant>,
+    name: Option<ClientName>,
+    /// A mount's FUSE connection.
+    fuse: Option<Spare>,
+    /// The node still holds the other end of the pipe.
+    connected: bool,
+    killed: bool,
+}
+
+/// Monitors the parent process `pid` until it has exited. Returns the name of a client that exited
+/// without leaving the volume.
+///
+/// # Errors
+///
+/// If `pid` is not the parent, or cannot be monitored. The pipe then closes, so the node's next
+/// report fails.
+pub(crate) fn monitor(
+    pid: u32,
+    grace: Duration,
+    mut reports: impl Read + AsFd,
+) -> io::Result<Option<ClientName>> {
+    // A signal to all processes of a service is meant for the node. The watchdog exits after it.
+    let _signals = Signals::catch()?;
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(ErrorKind::InvalidInput)?;
+    let node = pidfd_open(raw, PidfdFlags::empty())?;
+    if getppid() != Some(raw) {
+        // The parent has exited already, and its pid may have been reused.
+        return Err(ErrorKind::NotFound.into());
+    }
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+    rustix::fs::fcntl_setfl(&reports, OFlags::NONBLOCK)?;
+    let mut state = WatchdogState {
+        node,
+        timer,
+        grace,
+        last_report: Report::Idle,
+        deadline: None,
+        name: None,
+        fuse: None,
+        connected: true,
+        killed: false,
+    };
+    while state.wait(&reports)? {
+        state.read(&mut reports)?;
+        state.kill_if_overdue(pid)?;
+        state.fuse.iter().filter(|_| is_zombie(&state.node)).for_each(Spare::wind_up);
+    }
+    state.fuse.take().iter().for_each(Spare::wind_up);
+    if state.killed {
+        warn(&format!("process {pid} has exited, and has no I/O in flight"));
+    }
+    // The node's last messages may still be in the pipe.
+    state.read(&mut reports)?;
+    Ok(state.name)
+}
+
+/// Whether the main thread of the process has exited.
+fn is_zombie(pidfd: impl AsFd) -> bool {
+    Process::of_pidfd(pidfd).and_then(|process| process.state()) == Some('Z')
+}
+
+impl WatchdogState {
+    /// Waits for a message, the deadline or the node's exit. Returns false after the exit.
+    fn wait(&self, reports: &impl AsFd) -> io::Result<bool> {
+        let deadline = self.deadline.filter(|_| !self.killed);
+        // A time of zero disarms the timer.
+        let at = deadline.map_or(0, |deadline| deadline.0.max(1));
+        let spec = Itimerspec {
+            it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
+            it_value: Timespec {
+                tv_sec: (at / 1_000_000_000).cast_signed(),
+                tv_nsec: (at % 1_000_000_000).cast_signed(),
+            },
+        };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &spec)?;
+        let mut fds =
+            vec![PollFd::new(&self.node, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
+        if self.connected {
+            fds.push(PollFd::new(reports, PollFlags::IN));
+        }
+        match poll(&mut fds, self.fuse.as_ref().map(|_| &ZOMBIE_POLL_INTERVAL)) {
+            Ok(_) | Err(Errno::INTR) => Ok(fds[0].revents().is_empty()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Applies all messages that have arrived.
+    fn read(&mut self, reports: &mut impl Read) -> io::Result<()> {
+        let mut bytes = [0; 64 * MESSAGE_BYTES];
+        while self.connected {
+            match reports.read(&mut bytes) {
+                Ok(0) => self.connected = false,
+                Ok(len) => {
+                    // Each message was written atomically.
+                    for bytes in bytes[..len].chunks(MESSAGE_BYTES) {
+                        self.apply(Message::from_bytes(bytes).ok_or(ErrorKind::InvalidData)?);
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, message: Message) {
+        match message {
+            Message::Report(report) => {
+                (self.last_report, self.deadline) = (report, report.deadline(self.grace));
+            }
+            Message::Named(name) => self.name = Some(name),
+            Message::Left => self.name = None,
+            Message::Mounted(connection) => self.fuse = Some(Spare::take(&self.node, connection)),
+        }
+    }
+
+    fn kill_if_overdue(&mut self, pid: u32) -> io::Result<()> {
+        let now = BootClock.now();
+        let overdue = self.deadline.filter(|deadline| *deadline <= now && !self.killed);
+        let Some(deadline) = overdue else { return Ok(()) };
+        if now.since(deadline) > LATENESS_MAX {
+            self.deadline = Some(now.plus(RESUME_GRACE));
+            return Ok(());
+        }
+        self.killed = true;
+        match pidfd_send_signal(&self.node, Signal::KILL) {
+            // ESRCH: it has just exited by itself.
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(error) => return Err(error.into()),
+        }
+        warn(&match self.last_report {
+            Report::Idle => return Ok(()),
+            Report::Active(until) => format!(
+                "watchdog killed process {pid}: its lease expired {} ms ago, and it is \
+                 unresponsive",
+                now.since(until).as_millis()
+            ),
+            Report::Suspended(since) => format!(
+                "watchdog killed process {pid}: its lease has expired, and its I/O has been in \
+                 flight for {} s; check the device",
+                now.since(since).as_secs()
+            ),
+        });
+        Ok(())
+    }
+}
