@@ -1,23 +1,21 @@
-//! Access control lists: who may do what beside owner, group and others, as acl(5) tells it.
+//! POSIX access control lists, as described in acl(5).
 //!
 //! # Invariants
 //!
-//! * A [`Acl`] is one that Linux takes: an entry for the owner, the owning group and others each,
-//!   in their order, and a mask if anybody is named.
-//! * An inode's permissions and its list agree. The group's bits are the mask, where there is one.
-//!
-//! What this module deliberately doesn't know: who asks, and how attributes are kept.
+//! * An [`Acl`] is valid for Linux: it has one entry each for the owner, the owning group and
+//!   others, in tag order, and a mask if it has a named user or group.
+//! * An inode's mode bits agree with its ACL. The group bits equal the mask, if there is one.
 
 use crate::client::op::Verdict;
 use crate::format::item::XattrName;
 
-/// The version that the bytes begin with.
+/// The version header of the xattr value.
 const VERSION: [u8; 4] = [2, 0, 0, 0];
 const ENTRY_BYTES: usize = 8;
-/// Most entries of a list: a new directory gets two lists, in one change with all else.
+/// Maximum number of entries. A new directory gets two ACLs in the change that creates it.
 const ENTRIES_MAX: usize = 500;
 
-/// Whom an entry is about, in the order in which they stand.
+/// Entry tags, in the order in which entries are stored.
 const OWNER: u16 = 0x01;
 const USER: u16 = 0x02;
 const GROUP: u16 = 0x04;
@@ -28,17 +26,17 @@ const OTHERS: u16 = 0x20;
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// What a list is for.
+/// The type of an ACL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AclKind {
-    /// Who may use the inode.
+    /// Controls access to the inode.
     Access,
-    /// What is made in the directory begins with it.
+    /// Inherited by inodes created in the directory.
     Default,
 }
 
 impl AclKind {
-    /// That of the attribute with this name.
+    /// The ACL type that an xattr name denotes, if any.
     #[must_use]
     pub fn of(name: XattrName<'_>) -> Option<AclKind> {
         match name.bytes() {
@@ -48,49 +46,49 @@ impl AclKind {
         }
     }
 
-    /// The attribute's name.
+    /// The xattr name.
     #[must_use]
     pub fn name(self) -> XattrName<'static> {
         let name = match self {
             AclKind::Access => ACCESS,
             AclKind::Default => DEFAULT,
         };
-        XattrName::parse(name).expect("it is a name")
+        XattrName::parse(name).expect("the xattr name is valid")
     }
 }
 
-/// Why bytes are no list.
+/// An ACL parse error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoAcl {
-    /// They mean nothing.
+    /// The bytes are not a valid ACL.
     Malformed,
-    /// There are more entries than a list may have.
+    /// The ACL has too many entries.
     TooLong,
 }
 
-/// A list, as the bytes of an extended attribute.
+/// An ACL in its xattr encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
     bytes: [u8; Acl::BYTES_MAX],
     len: usize,
 }
 
-/// Who an entry is about, and what he may.
+/// Decodes an entry's tag and permission bits.
 fn entry(bytes: &[u8]) -> (u16, u16) {
     let word = |at| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     (word(0), word(2))
 }
 
-/// Whether these can stand side by side.
+/// Whether tag `next` may follow tag `before`.
 fn follows(before: u16, next: u16) -> bool {
     next > before || next == before && matches!(next, USER | NAMED_GROUP)
 }
 
 impl Acl {
-    /// Bytes of the longest.
+    /// Maximum encoded size.
     pub const BYTES_MAX: usize = VERSION.len() + ENTRIES_MAX * ENTRY_BYTES;
 
-    /// The list that these bytes are.
+    /// Parses and validates an xattr value.
     pub fn parse(bytes: &[u8]) -> Result<Acl, NoAcl> {
         let entries = bytes.strip_prefix(&VERSION).ok_or(NoAcl::Malformed)?;
         if entries.len() % ENTRY_BYTES != 0 {
@@ -100,11 +98,11 @@ impl Acl {
             return Err(NoAcl::TooLong);
         }
         let (mut seen, mut last) = (0, 0);
-        for (who, may) in entries.chunks_exact(ENTRY_BYTES).map(entry) {
-            if !who.is_power_of_two() || who > OTHERS || !follows(last, who) || may > 7 {
+        for (tag, may) in entries.chunks_exact(ENTRY_BYTES).map(entry) {
+            if !tag.is_power_of_two() || tag > OTHERS || !follows(last, tag) || may > 7 {
                 return Err(NoAcl::Malformed);
             }
-            (seen, last) = (seen | who, who);
+            (seen, last) = (seen | tag, tag);
         }
         let always = OWNER | GROUP | OTHERS;
         if seen & always != always || seen & (USER | NAMED_GROUP) != 0 && seen & MASK == 0 {
@@ -115,7 +113,7 @@ impl Acl {
         Ok(list)
     }
 
-    /// Its bytes.
+    /// The xattr value.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
@@ -135,25 +133,26 @@ impl Acl {
         mut is_member: impl FnMut(u32) -> Result<Verdict, E>,
     ) -> Result<Verdict, E> {
         let covers = |may: u16| may & u16::from(want) == u16::from(want);
-        let class = |tag| self.entries().find(|(who, _)| *who == tag).map(|(_, may)| covers(may));
+        let class =
+            |class| self.entries().find(|(tag, _)| *tag == class).map(|(_, may)| covers(may));
         let masked = |may| covers(may) && class(MASK) != Some(false);
         let entries = || {
             self.bytes()[VERSION.len()..].chunks_exact(ENTRY_BYTES).map(|bytes| {
                 (entry(bytes), u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]))
             })
         };
-        if let Some(((_, may), _)) = entries().find(|((who, _), id)| *who == USER && *id == uid) {
+        if let Some(((_, may), _)) = entries().find(|((tag, _), id)| *tag == USER && *id == uid) {
             return Ok(masked(may).into());
         }
-        // Whether the caller is in a group whose entry grants the access, or in one that does not.
+        // Whether the caller is in a group tagse entry grants the access, or in one that does not.
         let mut is_in_any = |granting: bool| {
             let mut found = Verdict::No;
-            for ((who, may), id) in entries() {
+            for ((tag, may), id) in entries() {
                 if found != Verdict::Yes
-                    && matches!(who, GROUP | NAMED_GROUP)
+                    && matches!(tag, GROUP | NAMED_GROUP)
                     && masked(may) == granting
                 {
-                    found = found.max(is_member(if who == GROUP { owning_gid } else { id })?);
+                    found = found.max(is_member(if tag == GROUP { owning_gid } else { id })?);
                 }
             }
             Ok(found)
@@ -163,36 +162,36 @@ impl Acl {
     }
 
     fn has_mask(&self) -> bool {
-        self.entries().any(|(who, _)| who == MASK)
+        self.entries().any(|(tag, _)| tag == MASK)
     }
 
-    /// Whether it says no more than permissions do, and needn't be kept.
+    /// Whether the ACL is equivalent to mode bits, and so need not be stored.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.entries().all(|(who, _)| matches!(who, OWNER | GROUP | OTHERS))
+        self.entries().all(|(tag, _)| matches!(tag, OWNER | GROUP | OTHERS))
     }
 
-    /// The permissions of who has the list: nine bits.
+    /// The nine mode bits that correspond to the ACL.
     #[must_use]
     pub fn permissions(&self) -> u16 {
         let mask = self.has_mask();
-        let bits = self.entries().map(|(who, may)| shift(who, mask).map_or(0, |by| may << by));
+        let bits = self.entries().map(|(tag, may)| shift(tag, mask).map_or(0, |by| may << by));
         bits.fold(0, |all, bits| all | bits)
     }
 
-    /// What of these permissions somebody gets who inherits the list. They may have more than nine
-    /// bits.
+    /// Restricts the requested mode of a new inode that inherits this ACL. Bits above 0o777 are
+    /// kept.
     #[must_use]
     pub fn allow(&self, asked: u16) -> u16 {
         asked & (!0o777 | self.permissions())
     }
 
-    /// Changes what the permissions stand for to these.
+    /// Updates the entries that correspond to the mode bits, as chmod(2) does.
     pub fn set_permissions(&mut self, permissions: u16) {
         self.change(|_, wanted| wanted, permissions);
     }
 
-    /// Takes away what these permissions don't give.
+    /// Removes from those entries the permissions that these mode bits do not grant.
     pub fn narrow(&mut self, permissions: u16) {
         self.change(|may, asked| may & asked, permissions);
     }
@@ -200,17 +199,17 @@ impl Acl {
     fn change(&mut self, new: impl Fn(u16, u16) -> u16, permissions: u16) {
         let mask = self.has_mask();
         for bytes in self.bytes[VERSION.len()..self.len].chunks_exact_mut(ENTRY_BYTES) {
-            let (who, may) = entry(bytes);
-            if let Some(by) = shift(who, mask) {
+            let (tag, may) = entry(bytes);
+            if let Some(by) = shift(tag, mask) {
                 bytes[2..4].copy_from_slice(&new(may, permissions >> by & 7).to_le_bytes());
             }
         }
     }
 }
 
-/// Where an entry's bits stand among the permissions, if they do.
-fn shift(who: u16, mask: bool) -> Option<u32> {
-    match who {
+/// The position of an entry's permissions in the mode, if it has one.
+fn shift(tag: u16, mask: bool) -> Option<u32> {
+    match tag {
         OWNER => Some(6),
         MASK => Some(3),
         GROUP if !mask => Some(3),
@@ -227,8 +226,8 @@ mod tests {
     use std::vec::Vec;
 
     fn bytes(entries: &[(u16, u16)]) -> Vec<u8> {
-        let entry = |(who, may): &(u16, u16)| {
-            let [a, b] = who.to_le_bytes();
+        let entry = |(tag, may): &(u16, u16)| {
+            let [a, b] = tag.to_le_bytes();
             let [c, d] = may.to_le_bytes();
             [a, b, c, d, 7, 0, 0, 0]
         };
@@ -243,7 +242,7 @@ mod tests {
         [(OWNER, 7), (USER, 6), (GROUP, 5), (NAMED_GROUP, 7), (MASK, 4), (OTHERS, 1)];
 
     #[test]
-    fn only_what_linux_takes_is_a_list() {
+    fn malformed_acls_are_rejected() {
         let malformed = |entries: &[(u16, u16)]| {
             assert_eq!(Acl::parse(&bytes(entries)), Err(NoAcl::Malformed), "{entries:?}");
         };
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mask_is_what_the_group_is_shown_to_have() {
+    fn group_bits_follow_the_mask() {
         let plain = list(&[(OWNER, 7), (GROUP, 5), (OTHERS, 1)]);
         assert!(plain.is_plain());
         assert_eq!(plain.permissions(), 0o751);
@@ -310,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn who_inherits_a_list_gets_no_more_than_was_asked_for() {
+    fn inherited_acl_is_limited_by_the_requested_mode() {
         let mut named = list(&NAMED);
         named.narrow(0o666);
         assert_eq!(named.permissions(), 0o640);

@@ -1,46 +1,45 @@
-//! The operations of a file system, on items, under cluster locks: what a mount does without asking
-//! anybody.
+//! File system operations on cached items under cluster locks, without any I/O or messages.
 //!
-//! A [`Task`] is one [`Op`] at work, or the deletion of an inode that nothing names any more. The
-//! mount runs it, again and again from the top, until it is over:
+//! A [`Task`] is one [`Op`] in progress, or a background job such as deleting an orphan inode. The
+//! mount runs it repeatedly from the start until it is done. Each run is an *attempt*:
 //!
 //! ```text
 //!              run                        Step::Done
-//!   Task ------------> [plan .. apply] ---------------> its locks are given up
+//!   Task ------------> [plan .. apply] ---------------> its locks are released
 //!          ^               |      |
 //!          |   Step::Wait  |      |  Step::Transfer, Step::Zero, Step::Ask
 //!          +---------------+      v
-//!          ^                   the driver's turn
+//!          ^                   the driver acts
 //!          +-- transferred, Verdicts -----+
 //! ```
 //!
 //! # Invariants
 //!
-//! * Up to the one place where edits are applied (`changes`) a run changes nothing
-//!   but its task. What it has read, it has read in that run, under locks held in that run: a
-//!   precondition is never older than the change it allows.
-//! * A miss that takes no device read is filled in the middle of a run, under the locks that the
-//!   run holds; a few in each run, so that its work is bounded. Any other stops it.
-//! * Every change is of bounded size, which [`change_needs`] gives, and leaves the items
-//!   consistent: entries with their twins, counters that equal the extents, one index entry for
-//!   each inode. What is longer (truncations, deletions) is a sequence of such changes; a flag in
-//!   the inode, or the orphan entry, says that it isn't at its end.
+//! * Until it applies its edits (`changes`), an attempt modifies only its task. It relies only on
+//!   items read in the same attempt, under locks held in that attempt, so a precondition is never
+//!   older than the change that it allows.
+//! * A cache miss that needs no device read is filled during the attempt, under the attempt's
+//!   locks, at most `FILLS_PER_RUN` times so that the work is bounded. Any other miss ends the
+//!   attempt.
+//! * Every change is bounded by [`change_needs`] and leaves the items consistent: a directory entry
+//!   has all three of its items, block counts match the extents, and each inode has one entry per
+//!   index. Longer operations (truncation, deletion) are sequences of such changes; an inode flag
+//!   or the orphan entry marks them as unfinished.
 //! * Locks are acquired in the order of [`LockName::rank`](crate::lock::LockName::rank). A task
-//!   that finds out too late that it needs an earlier one releases those behind it first.
-//! * Only a task of several changes can meet another one in the middle. Those (data, size,
-//!   deletion) exclude each other by inode, before they take cluster locks; and renames that look
-//!   for ancestors exclude each other. A write may pass a read that is nearly over (`last_reads`).
-//! * The index entries of an inode move once per transaction: the inode says where they are, and
-//!   they are written blindly, under write-only locks.
-//! * A block of a file is [`Reserved`](crate::format::item::Mapping::Reserved) from when it is
-//!   allocated until its data are on the device. So no crash shows what a block held before.
-//! * What a file's last block holds behind the file's end means nothing, and becomes zero on the
-//!   device when the file grows over it. So a truncation or an append that a crash undoes has
-//!   changed no byte of the file.
+//!   that turns out to need an earlier lock first releases the later ones.
+//! * Only tasks that make several changes can interleave. These (data, size, deletion) claim their
+//!   inode before they take cluster locks, and renames that check ancestors exclude each other. A
+//!   write may overlap a read that only waits for its final transfer (`last_reads`).
+//! * An inode's index entries move once per transaction. The inode records their position, and they
+//!   are written blindly, under write-only locks.
+//! * A file block is [`Reserved`](crate::format::item::Mapping::Reserved) from its allocation until
+//!   its data is on the device, so a crash never exposes a block's previous contents.
+//! * The bytes past EOF in a file's last block are undefined, and are zeroed on the device when the
+//!   file grows over them. So a truncation or append that a crash rolls back has changed no byte of
+//!   the file.
 //!
-//! What this module deliberately doesn't know: the network, the device, how fills go, how long
-//! things take, and who else has a file open: [`Fs::poll_orphan`] names what *this* mount no longer
-//! uses.
+//! This module does not know whether other clients have a file open: [`Fs::poll_orphan`] reports
+//! only what *this* client no longer uses.
 
 mod access;
 mod acls;
@@ -95,110 +94,111 @@ use table::Table;
 /// The root directory.
 pub const ROOT: Ino = Ino(1);
 
-/// Most locks that one task holds: [`Limits::holds_per_op`](crate::lock::client::Limits) must not
-/// be less. A rename that replaces: the rename lock, four inodes, their four old places in an index
-/// and the new one, the orphan's, and a whiteout's.
+/// Maximum number of locks that one task holds;
+/// [`Limits::holds_per_op`](crate::lock::client::Limits) must be at least this. The worst case is a
+/// replacing rename: the rename lock, four inodes, their four old index regions and the new one,
+/// the orphan index, and a whiteout.
 pub const HOLDS_MAX: usize = 12;
 
-/// Misses of one run that are filled in the middle of it. With more it stops.
+/// Maximum number of cache misses filled during one attempt. A further miss ends the attempt.
 const FILLS_PER_RUN: u32 = 4;
 
-/// How much a mount keeps of what its kernel uses.
+/// Sizes of the inode and handle tables.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Inodes that are looked up or being worked on, beside the open ones.
+    /// Inodes that are looked up or claimed by a task, not counting open ones.
     pub inodes: u32,
     /// Open files and directories, which users share by a [`Quota`](crate::quota::Quota).
     pub handles: u32,
 }
 
-/// What a run works on, and for whom.
+/// The mount's state that an attempt works on.
 pub struct Context<'a, 'm> {
-    /// The items.
+    /// The item cache.
     pub items: &'a mut ItemCache<'m>,
-    /// Who brings items that are missed, if that can be at once. Without, each miss is waited for.
+    /// Fills a cache miss at once if it needs no I/O. If `None`, the task waits for every miss.
     pub reader: Option<&'a mut Reader<'m>>,
-    /// The locks.
+    /// The cluster lock client.
     pub locks: &'a mut LockClient<'m>,
-    /// Numbers for new inodes.
+    /// The pool of inode numbers.
     pub inos: &'a mut Inos<'m>,
     /// Blocks for file data, and those that the open transaction frees.
     pub blocks: &'a mut Blocks<'m>,
-    /// The task's name with the locks.
+    /// The task's id in the lock client.
     pub op: OpId,
     /// How the task waits for locks.
     pub class: Class,
     /// Monotonic time, for the locks.
     pub now: Instant,
-    /// What changes made now bear for the locks.
+    /// The sequence number with which changes mark their locks dirty.
     pub seq: Seq,
     /// Which changes are durable.
     pub synced: Synced,
-    /// What inodes changed now bear in the feeds.
+    /// The sequence number that changed inodes get in the change feeds.
     pub feed_seq: Seq,
-    /// Flushes of the device that have failed so far. Each may have lost data of any file.
+    /// Number of failed device flushes so far. Each may have lost data of any file.
     pub write_errors: u64,
-    /// What the server last said of the volume.
+    /// The latest volume statistics from the leader.
     pub volume: Statfs,
 }
 
-/// What a task waits for. It is run again when that may have happened; it may be run earlier.
+/// The event that a task waits for. The task is run again when the event may have occurred, and
+/// tolerates spurious wakeups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// A fill of the missing key, of which this range may be had: it is unknown, and under the
-    /// lock.
+    /// A cache fill of a missing key.
     Fill {
         /// The missing key.
         at: items::Key,
-        /// What may be filled along with it.
+        /// The keys that may be filled along with it: uncached, and covered by the lock.
         range: Range,
-        /// The reader is at it, and will answer.
+        /// The reader has accepted the fill and will report its end.
         asked: bool,
     },
-    /// A transaction to become durable, to be begun if none is under way.
+    /// A transaction to become durable. The mount starts one if none is in flight.
     Durable,
     /// All changes so far to be [`Synced`], by the journal or by a transaction.
     Synced {
-        /// Their data do, and what leads to those.
+        /// Only file data and the metadata needed to read it, as for fdatasync(2).
         data_only: bool,
     },
-    /// The end of the copying for a snapshot.
+    /// The end of a snapshot's copy phase.
     Snapshot,
-    /// A lock: [`LockClient::poll_ready`] names the task.
+    /// A cluster lock; [`LockClient::poll_ready`] returns the task.
     Lock(LockName),
-    /// Another task of this mount that works on this inode (0: one that renames) must end.
+    /// The end of another local task that has claimed this inode (0: a rename).
     Busy(Ino),
-    /// Numbers for inodes in this directory.
+    /// Inode numbers for this directory.
     Inos(Ino),
     /// Blocks for file data, or for the runs of a change.
     Blocks,
-    /// To hear whether so many blocks are free: [`Task::tell_space`].
+    /// The result of a check that this many blocks are free: see [`Task::tell_space`].
     Space(u64),
 }
 
-/// What came of a run.
+/// The result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
 pub enum Step {
-    /// The task is over, and holds nothing any more.
+    /// The task has finished and released everything.
     Done(Result<Reply, OpError>),
-    /// Run it again after this.
+    /// Run the task again after this event.
     Wait(Wait),
-    /// Move file data, then say [`Task::transferred`], and run it again.
+    /// Transfer file data, call [`Task::transferred`], and run the task again.
     Transfer(Transfer),
-    /// Fill these bytes with zeros on the device, then say [`Task::transferred`], and run it again.
+    /// Zero these bytes on the device, call [`Task::transferred`], and run the task again.
     Zero(Stretch),
     /// [Record](super::op::Verdicts::record) the answer to this question, and run it again.
     Ask(Question),
 }
 
-/// Why a run stopped.
+/// The reason why an attempt ended early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stop {
     Wait(Wait),
     Fail(OpError),
     Ask(Question),
-    /// For [`Task::transfer`].
+    /// The transfer is in [`Task::transfer`].
     Transfer,
     Zero(Stretch),
 }
@@ -215,109 +215,110 @@ impl From<Wait> for Stop {
     }
 }
 
-/// What a task was made for.
+/// The kind of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// The operation of its request.
+    /// Executing a request.
     Answer,
     /// Deleting an inode.
     Delete(Ino),
     /// Freeing the speculative preallocation of a file.
     Trim(Ino),
-    /// Looking for such preallocation, from this inode on.
+    /// Scanning for such preallocation, from this inode on.
     Scan(Ino),
 }
 
-/// A transfer that a task has asked for.
+/// The state of a task's data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Moving {
-    /// None.
+    /// No transfer.
     No,
-    /// This many bytes, counted from the request's start.
+    /// A transfer of this many bytes is in flight.
     Under(u32),
-    /// It has ended.
+    /// The transfer has ended: its length, and whether it succeeded.
     Done(u32, bool),
 }
 
-/// Bytes that a task has made zero on the device, in the order in which it does.
+/// The partial blocks that a task zeroes on the device, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// What the file's last block holds behind the file's end.
+    /// The bytes past EOF in the file's last block.
     Tail,
-    /// The part of a block that a range begins with.
+    /// The partial block at the start of a range.
     RangeHead,
-    /// The part of a block that a range ends with.
+    /// The partial block at the end of a range.
     RangeTail,
 }
 
-/// What an earlier run of a rename has seen; to be seen again under all locks.
+/// The moved and the replaced inode that an earlier attempt of a rename found. They are checked
+/// again under all locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Pair {
     ino: Ino,
     other: Option<Ino>,
 }
 
-/// Where the search for ancestors is.
+/// The progress of a rename's ancestor check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Walk {
-    /// From the target directory up to what is moved.
+    /// Walking up from the target directory, looking for the moved inode.
     Target(Pair, Ino),
-    /// From the source directory up to what is replaced.
+    /// Walking up from the source directory, looking for the replaced inode.
     Source(Pair, Ino),
-    /// At its end.
+    /// Finished.
     Over(Pair, Result<(), OpError>),
 }
 
-/// An operation at work.
+/// An operation in progress: the state that survives between attempts.
 #[derive(Debug)]
 pub struct Task {
     purpose: Purpose,
-    /// Locks it holds or waits for.
+    /// Locks that the task holds or waits for.
     held: Vec<LockName, HOLDS_MAX>,
-    /// The one of them it waited for last.
+    /// The lock in `held` that it last waited for.
     waits: Option<LockName>,
-    /// The inode it excludes others from, and whether readers too.
+    /// The inode that it has claimed, and whether exclusively.
     busy: Option<(Ino, bool)>,
-    /// The inode from which it waits to exclude others.
+    /// The inode that it waits to claim exclusively.
     turn: Option<Ino>,
-    /// See [`poll_released`](Self::poll_released). One run releases at most three.
+    /// See [`poll_released`](Self::poll_released). One attempt releases at most three.
     released: Vec<Ino, 3>,
-    /// Whether something was changed: then it goes on.
+    /// The task has applied a change, and so must run to completion.
     changed: bool,
-    /// The size that was asked for is set; what is behind it has still to be removed.
+    /// The new size is set; extents past it may still have to be removed.
     resized: bool,
     /// The access time was found due for an update, under the shared lock.
     atime_due: bool,
-    /// The inode that an entry named when an earlier run looked.
+    /// The inode that the directory entry named in an earlier attempt.
     guess: Option<Ino>,
     pair: Option<Pair>,
     walk: Option<Walk>,
     moving: Moving,
-    /// The transfer to ask for.
+    /// The transfer to request.
     transfer: Option<Transfer>,
     /// Bytes read, written or listed so far.
     progress: u32,
-    /// Where an append goes, or a search is.
+    /// The offset of an append, or the position of a search.
     at: Option<u64>,
-    /// Bytes that have to be zero and are, the last of them, and where they begin.
+    /// The last zeroing stage that is complete, and its start offset.
     zeroed: Option<(Stage, u64)>,
-    /// For that, bytes on the device were changed.
+    /// Zeroing has changed bytes on the device.
     wiped: bool,
-    /// The key to go on from.
+    /// The key at which to resume.
     cursor: Option<Key>,
-    /// Whether the blocks that it is to reserve are free, as far as it was told.
+    /// Whether enough blocks are free for its reservation, once the mount has answered.
     has_space: Option<bool>,
-    /// How it came to wait for blocks, or for a number.
+    /// When it started to wait for blocks or an inode number.
     needs_since: Since,
     attempts: Attempts,
-    /// Why it fails, once it has given back what it has.
+    /// The error to fail with after its blocks have been freed.
     refused: Option<OpError>,
-    /// So many edits must become durable.
+    /// The edit count that must become durable.
     sync: Option<u64>,
-    /// A handle that is closed when it ends: it has opened it, or is to close it.
+    /// A handle to close when the task ends: one that it has opened, or is releasing.
     opened: Option<Handle>,
     /// See [`seen`](Self::seen).
-    seen: Option<Seen>,
+    file_state: Option<Seen>,
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
 }
@@ -329,9 +330,9 @@ impl Task {
         Task::new(Purpose::Answer)
     }
 
-    /// A task that deletes an inode which has no name, of which every mount has said that it
-    /// doesn't use it. Does nothing if it is in use here. Its reply is how many it has deleted:
-    /// none if another mount was faster.
+    /// A task that deletes an unlinked inode, after every client has reported it unused. It does
+    /// nothing if the inode is in use here. The reply counts the inodes deleted: 0 if another
+    /// client deleted it first.
     #[must_use]
     pub fn delete(ino: Ino) -> Task {
         Task::new(Purpose::Delete(ino))
@@ -364,7 +365,7 @@ impl Task {
             refused: None,
             sync: None,
             opened: None,
-            seen: None,
+            file_state: None,
             may_be_retry: true,
         }
     }
@@ -374,51 +375,54 @@ impl Task {
         self.may_be_retry = false;
     }
 
-    /// An inode that the task has stopped excluding others from, so that those in [`Wait::Busy`]
-    /// may go on. To be called after each run, until there is none.
+    /// An inode whose claim the task has released, so that tasks in [`Wait::Busy`] can be woken.
+    /// Call this after each attempt until it returns `None`.
     pub fn poll_released(&mut self) -> Option<Ino> {
         self.released.pop()
     }
 
     fn note_released(&mut self, ino: Ino) {
         if !self.released.contains(&ino) {
-            // It is full only for a driver that never asks, and runs all waiters instead.
+            // The list fills up only under a driver that never polls it and wakes all waiters
+            // instead.
             let _ = self.released.push(ino);
         }
     }
 
-    /// The transfer, or the zeroing, has ended.
+    /// Records the end of the transfer or zeroing.
     pub fn transferred(&mut self, ok: bool) {
         if let Moving::Under(bytes) = self.moving {
             self.moving = Moving::Done(bytes, ok);
         }
     }
 
-    /// Whether the blocks it has asked for are free. Others may still have them before.
+    /// Records whether the blocks of [`Wait::Space`] are free. Others may still take them first.
     pub fn tell_space(&mut self, is_free: bool) {
         self.has_space = Some(is_free);
     }
 
-    /// How it can end where it is, if it can: with nothing done, or as a short write. `hopeless`
-    /// says that nobody knows when it could go on: then it ends also if bytes on the device have
-    /// changed, but nothing else has, which is an error like any other of the device; and so does a
-    /// write of which no part counts, as it must be durable or comes of a mapping. The platform
-    /// isn't moving anything for it. What closes a handle goes on: nobody would close it again.
+    /// The result with which the task can be aborted now, if any: no effect, or a short write. No
+    /// transfer may be in flight.
+    ///
+    /// `stalled` means that the task may never be able to continue. It then also ends, with an I/O
+    /// error, if only bytes on the device have changed, or if it is a partial write that cannot be
+    /// reported as short (a synchronous or mapped write). A task that closes a handle is never
+    /// aborted, because the close would not be repeated.
     #[must_use]
-    pub fn ending(&self, op: &Op, hopeless: bool) -> Option<Result<Reply, OpError>> {
+    pub fn ending(&self, op: &Op, stalled: bool) -> Option<Result<Reply, OpError>> {
         if matches!(op, Op::Release { .. } | Op::Releasedir { .. }) {
             return None;
         }
         let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
         let moved = matches!(self.moving, Moving::Done(_, _)) || self.wiped;
-        if moved && !reads && !hopeless {
+        if moved && !reads && !stalled {
             return None;
         }
         if let Op::Write { sync, at, .. } = op
             && self.progress > 0
         {
             return match *sync || matches!(at, WriteAt::Mapped(_)) {
-                true => hopeless.then_some(Err(OpError::Io)),
+                true => stalled.then_some(Err(OpError::Io)),
                 false => Some(Ok(Reply::Count(self.progress))),
             };
         }
@@ -426,19 +430,19 @@ impl Task {
         (!self.changed).then_some(Err(nothing))
     }
 
-    /// What the file was like when it last ran, if it opens or reads one.
+    /// The file's state in the last attempt, if the task opens or reads a file.
     #[must_use]
     pub fn seen(&self) -> Option<Seen> {
-        self.seen
+        self.file_state
     }
 
-    /// Whether it has truncated a file that was there before.
+    /// Whether the task has truncated an existing file.
     #[must_use]
     pub fn has_resized(&self) -> bool {
         self.resized
     }
 
-    /// Whether it has changed something, and so must not be given up.
+    /// Whether the task has applied a change, and so must not be aborted.
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.changed
@@ -448,7 +452,7 @@ impl Task {
 /// The file system of a mount.
 pub struct Fs<'m> {
     secret: NameSecret,
-    /// The volume has access control lists, and what else comes with that feature.
+    /// The volume has the ACL feature, which also enables inode flags and unwritten block counts.
     acls: bool,
     table: Table<'m>,
     evidence: Evidence<'m>,
@@ -460,8 +464,8 @@ pub struct Fs<'m> {
 }
 
 impl<'m> Fs<'m> {
-    /// Carves a file system that nobody uses yet. `secret` is the volume's, which has
-    /// access control lists or doesn't.
+    /// Allocates the tables from the arena. `secret` is the volume's name hash key, and `acls` says
+    /// whether the volume has the ACL feature.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &Limits,
@@ -481,7 +485,7 @@ impl<'m> Fs<'m> {
         })
     }
 
-    /// Runs a task: of a request, or of a deletion, for which the request is of no matter.
+    /// Runs one attempt of a task. Background tasks ignore the request's operation.
     pub fn run(
         &mut self,
         cx: &mut Context<'_, 'm>,
@@ -489,14 +493,14 @@ impl<'m> Fs<'m> {
         request: &mut Request<&mut [u8]>,
     ) -> Step {
         self.table.note_write_errors(cx.write_errors);
-        let Request { caller, now, op, lent } = request;
-        let (lent, fills) = (lent.as_mut(), FILLS_PER_RUN);
-        let mut run = Run { fs: self, cx, task, caller, now: *now, lent, fills };
-        let result = match run.task.purpose {
-            Purpose::Answer => run.execute(op),
-            Purpose::Delete(ino) => run.delete(ino).map(|deleted| Reply::Count(deleted.into())),
-            Purpose::Trim(ino) => run.trim(ino).map(|()| Reply::Empty),
-            Purpose::Scan(from) => run.scan(from).map(|()| Reply::Empty),
+        let Request { caller, now, op, lent: buffer } = request;
+        let (buffer, fills) = (buffer.as_mut(), FILLS_PER_RUN);
+        let mut attempt = Run { fs: self, cx, task, caller, now: *now, buffer, fills };
+        let result = match attempt.task.purpose {
+            Purpose::Answer => attempt.execute(op),
+            Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
+            Purpose::Trim(ino) => attempt.trim(ino).map(|()| Reply::Empty),
+            Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
         };
         let result = match result {
             Ok(reply) => Ok(reply),
@@ -505,7 +509,7 @@ impl<'m> Fs<'m> {
             Err(Stop::Ask(question)) => return Step::Ask(question),
             Err(Stop::Transfer) => {
                 let transfer = task.transfer.take();
-                return Step::Transfer(transfer.expect("it was just made"));
+                return Step::Transfer(transfer.expect("`Stop::Transfer` sets `task.transfer`"));
             }
             Err(Stop::Zero(extent)) => {
                 task.wiped = true;
@@ -521,7 +525,7 @@ impl<'m> Fs<'m> {
         Step::Done(result)
     }
 
-    /// Ends a task that has not changed anything, or is over: it holds nothing any more.
+    /// Ends a task that has finished or has changed nothing, and releases all that it holds.
     pub fn give_up(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         if let Some(handle) = task.opened.take() {
             self.table.close(handle);
@@ -532,7 +536,7 @@ impl<'m> Fs<'m> {
         self.let_go(cx, task);
     }
 
-    /// Lets others have what the task has locked.
+    /// Releases the task's cluster locks and its inode claim.
     fn let_go(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
@@ -549,13 +553,13 @@ impl<'m> Fs<'m> {
         task.turn.take().inspect(|ino| self.table.give_up_turn(*ino))
     }
 
-    /// Whether some task excludes others from the inode.
+    /// Whether a task has claimed the inode.
     #[must_use]
     pub fn is_claimed(&self, ino: Ino) -> bool {
         self.table.is_claimed(ino)
     }
 
-    /// The user who opened a handle.
+    /// The user that opened a handle.
     #[must_use]
     pub fn opener(&self, handle: Handle) -> Option<u32> {
         self.table.user(handle)
@@ -566,48 +570,47 @@ impl<'m> Fs<'m> {
         self.table.poll_limit()
     }
 
-    /// An inode without names that this mount has used, and doesn't any more. It is to be deleted
-    /// once all mounts have said the same; named once.
+    /// An unlinked inode that this client has stopped using; each is returned once. It is deleted
+    /// when all clients have reported it unused.
     pub fn poll_orphan(&mut self) -> Option<Ino> {
         self.table.poll_orphan()
     }
 
-    /// Whether this mount still uses the inode, if it has no name: it is open, or the mount has
-    /// seen the name go not long ago and its kernel has not let go of the inode. Who deletes it
-    /// asks all mounts.
+    /// Whether this client still uses an unlinked inode: it is open, or it was recently unlinked
+    /// here and the kernel has not forgotten it. The deleting client asks all clients.
     #[must_use]
     pub fn uses(&self, ino: Ino) -> bool {
         self.table.uses(ino)
     }
 
-    /// A search for what has no name has found this inode. That its kernel has not let go of it
-    /// counts for nothing when that happens again.
+    /// Records that an orphan scan has found this inode. After a second scan, kernel lookups alone
+    /// no longer keep it.
     pub fn sight(&mut self, ino: Ino) {
         self.table.sight(ino);
     }
 
-    /// Inodes that are looked up, open, worked on, or to be named as orphans.
+    /// Number of inodes that are looked up, open, claimed, or still to be reported as orphans.
     #[must_use]
     pub fn inodes_used(&self) -> u32 {
         self.table.inodes_used()
     }
 
-    /// Handles that are open.
+    /// Number of open handles.
     #[must_use]
     pub fn handles_open(&self) -> u32 {
         self.table.handles_open()
     }
 }
 
-/// One run of a task.
+/// One attempt of a task.
 struct Run<'r, 'a, 'b, 'm> {
     fs: &'r mut Fs<'m>,
     cx: &'r mut Context<'a, 'm>,
     task: &'r mut Task,
     caller: &'r Caller,
     now: Time,
-    lent: Option<&'r mut Lent<&'b mut [u8]>>,
-    /// Fills it may still make at once.
+    buffer: Option<&'r mut Lent<&'b mut [u8]>>,
+    /// Remaining number of fills that may be done during this attempt.
     fills: u32,
 }
 

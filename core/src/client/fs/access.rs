@@ -18,7 +18,7 @@ pub(super) const SEARCH: u8 = 1;
 const GROUP_EXECUTE: u16 = 0o010;
 const ANY_EXECUTE: u16 = 0o111;
 
-/// An inode, and the directory in which the request has found it.
+/// An inode and the directory in which the request found it.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'i> {
     pub(super) dir: Ino,
@@ -26,12 +26,12 @@ pub(super) struct Entry<'i> {
     pub(super) inode: &'i Inode,
 }
 
-/// Whether the inode's protection lets something be added to it.
+/// Checks that the inode is not immutable, so that data or entries may be added.
 pub(super) fn may_add(inode: &Inode) -> Result<(), OpError> {
     if inode.protection.immutable { Err(OpError::NotPermitted) } else { Ok(()) }
 }
 
-/// Whether the inode's protection lets what it has be changed, or taken away.
+/// Checks that the inode is neither immutable nor append-only.
 pub(super) fn may_alter(inode: &Inode) -> Result<(), OpError> {
     if inode.protection.append_only { Err(OpError::NotPermitted) } else { may_add(inode) }
 }
@@ -52,12 +52,12 @@ impl Run<'_, '_, '_, '_> {
         self.caller.uid == 0
     }
 
-    /// Whether the caller may do what takes a privilege, and no owner.
+    /// Whether the caller may perform a privileged operation that does not depend on ownership.
     pub(super) fn is_privileged(&self) -> bool {
         self.caller.checked || self.is_root()
     }
 
-    /// The answer to a question; stops the run to ask the platform if there is none yet.
+    /// The answer to a question. If there is none yet, ends the attempt to ask the platform.
     pub(super) fn ask(&self, question: Question) -> Result<Verdict, Stop> {
         self.caller.verdict(question).ok_or(Stop::Ask(question))
     }
@@ -134,7 +134,8 @@ impl Run<'_, '_, '_, '_> {
         grants((bits >> 3) as u8) != grants(bits as u8)
     }
 
-    /// Clears set-user-ID, and set-group-ID where it would give something away.
+    /// Clears set-user-ID, and set-group-ID if the file is group-executable or the caller may not
+    /// keep it.
     pub(super) fn clear_setid(&self, inode: &mut Inode) -> Result<(), Stop> {
         inode.permissions &= !SET_UID;
         let bits = inode.permissions;
@@ -146,7 +147,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Whether the caller may take an entry out of the directory, as that of a directory or not.
+    /// Checks that the caller may remove an entry, as by rmdir(2) (`as_directory`) or unlink(2).
     pub(super) fn may_remove(
         &mut self,
         parent: &Inode,
@@ -165,7 +166,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Permissions and group of what is made in this directory.
+    /// The mode bits and group of an inode created in this directory.
     pub(super) fn inherit(
         &self,
         parent: &Inode,

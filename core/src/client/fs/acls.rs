@@ -1,11 +1,11 @@
-//! Access control lists of inodes: kept as extended attributes, where Linux's tools look for them.
+//! Access control lists of inodes, stored in the same extended attributes as on Linux.
 //!
 //! # Invariants
 //!
-//! * A list and the permissions that it stands for change together.
-//! * A list that says no more than permissions do isn't kept.
-//! * What is made in a directory with a default list gets that list, without what its maker didn't
-//!   ask for; the umask doesn't count then. A directory gets the default list as its own, too.
+//! * An access ACL and the mode bits change atomically.
+//! * An access ACL that is equivalent to the mode bits is not stored.
+//! * A new inode inherits its directory's default ACL, restricted to the requested mode; the umask
+//!   is then ignored. A new directory also inherits it as its default ACL.
 
 use super::access::{SET_GID, WRITE};
 use super::xattrs::Stored;
@@ -26,13 +26,13 @@ impl From<NoAcl> for Stop {
 }
 
 impl Run<'_, '_, '_, '_> {
-    /// Whether an inode may have a list. Most never had an attribute, and even no list takes long
-    /// to hand over.
+    /// Whether an inode may have an ACL. A fast path: most inodes never had an xattr, and even
+    /// returning `None` for so large a type is slow.
     pub(super) fn may_have_acl(&self, inode: &Inode) -> bool {
         self.fs.acls && inode.next_xattr_id != 0
     }
 
-    /// An inode's list, and where it is kept.
+    /// An inode's ACL and the xattr that stores it.
     pub(super) fn acl(
         &mut self,
         ino: Ino,
@@ -49,7 +49,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(Some((stored, list)))
     }
 
-    /// Sets a list, as [`Op::Setxattr`](crate::client::op::Op::Setxattr) does other attributes.
+    /// Sets an ACL, for [`Op::Setxattr`](crate::client::op::Op::Setxattr).
     pub(super) fn set_acl(
         &mut self,
         ino: Ino,
@@ -59,8 +59,8 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
         self.check_xattr(&inode, kind.name(), WRITE)?;
-        let lent = self.lent.take().ok_or(OpError::Invalid)?;
-        let list = Acl::parse(lent.buf.get(..lent.len).ok_or(OpError::Invalid)?)?;
+        let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+        let list = Acl::parse(buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?)?;
         if kind == AclKind::Default && inode.kind != FileKind::Directory {
             return Err(OpError::AccessDenied.into());
         }
@@ -84,15 +84,14 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Empty)
     }
 
-    /// Adds to the changes that the list says what the permissions, which are about to be changed
-    /// to these, do.
+    /// Adds the edits that update the access ACL to the mode bits of `new`.
     pub(super) fn follow_permissions(&mut self, ino: Ino, new: &mut Inode) -> Result<(), Stop> {
         let Some((stored, mut list)) = self.acl(ino, new, AclKind::Access)? else { return Ok(()) };
         list.set_permissions(new.permissions);
         self.edit_xattr(ino, new, AclKind::Access.name(), Some(&stored), Some(list.bytes()))
     }
 
-    /// The list that something new in this directory begins with, if the directory has one for it.
+    /// The ACL that a new inode in this directory inherits, if any.
     pub(super) fn inherited_acl(
         &mut self,
         dir: Ino,
@@ -105,8 +104,8 @@ impl Run<'_, '_, '_, '_> {
         Ok(self.acl(dir, parent, AclKind::Default)?.map(|(_, list)| list))
     }
 
-    /// Adds the lists of something new to the changes, whose permissions are what is asked for and
-    /// allowed by the list that it inherits.
+    /// Adds the edits that create a new inode's ACLs. Its mode bits must already be restricted by
+    /// `inherited`.
     pub(super) fn create_acls(
         &mut self,
         ino: Ino,

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * An update changes nothing but `atime`. The inode keeps its ctime and its place in the change
-//!   feed, so a program that reads what the feed names does not feed itself.
+//! * An update changes only `atime`. The inode keeps its ctime and its place in the change feed, so
+//!   reading the files that the feed lists adds no feed entries.
 //! * The inode's lock is taken exclusively only if an update is due.
 //! * An update that waits for room for dirty items holds no lock, so it delays no read.
 

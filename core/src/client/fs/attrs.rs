@@ -1,6 +1,4 @@
-//! Operations on attributes.
-//!
-//! What this module deliberately doesn't know: entries, extents.
+//! Inode attribute operations: getattr, setattr and access.
 
 use super::access::{SET_GID, WRITE, may_add, may_alter};
 use super::read::attr;
@@ -35,7 +33,7 @@ impl Run<'_, '_, '_, '_> {
         set: &SetAttr,
     ) -> Result<Reply, Stop> {
         if !self.task.resized {
-            // What takes several steps has ended before it is forbidden.
+            // Wait for multi-step operations to end before a protection flag forbids them.
             if set.size.is_some() || set.protection.is_some() {
                 self.claim(ino, true)?;
             }
@@ -69,7 +67,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Attr(attr(ino, &inode)))
     }
 
-    /// Changes an inode's fields, all but the extents behind its size.
+    /// Applies `set` to an inode's fields. Extents past the new size are not touched.
     pub(super) fn set(&self, inode: &mut Inode, set: &SetAttr) -> Result<(), Stop> {
         if let Some(size) = set.size {
             inode.data_version += u64::from(size != inode.size);
@@ -79,7 +77,8 @@ impl Run<'_, '_, '_, '_> {
                 self.clear_setid(inode)?;
             }
         }
-        // A chown(2) with -1 twice comes as an empty request, and the kernel lets anybody ask.
+        // chown(2) with -1 for both ids arrives as an empty request, which the kernel allows for
+        // any user.
         let keeps_owner =
             *set == SetAttr::default() && (self.is_root() || self.caller.uid == inode.uid);
         if (changes_owner(set) || keeps_owner) && inode.kind != FileKind::Directory {

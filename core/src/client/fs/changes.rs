@@ -1,12 +1,10 @@
-//! The edits of one change, gathered while it is planned, and applied at once.
+//! The edits of one change: collected during planning, then applied atomically.
 //!
 //! # Invariants
 //!
 //! * Each key is edited once.
 //! * No change is larger than [`change_needs`].
-//! * A change is applied only if the mount holds blocks for it that its [`Effect`] may use.
-//!
-//! What this module deliberately doesn't know: what an edit means.
+//! * A change is applied only if the client holds blocks that its [`Effect`] may use.
 
 use super::pools::admission::{Attempts, Effect};
 use super::read::{Found, fill, value_room};
@@ -23,17 +21,16 @@ use crate::lock::LockName;
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// Edits of the largest change: all parts of an extended attribute, the inode, and its move in two
-/// indices.
+/// Edits in the largest change: all parts of an xattr, the inode, and its move in two indices.
 const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 5;
 
-/// Bytes of all the values of such a change.
+/// Total value bytes in such a change.
 const BYTES_MAX: usize = XATTR_PARTS_MAX as usize * VALUE_BYTES_MAX + size_of::<InodeRecord>();
 
-/// Bytes that an item takes in a run beside its value.
+/// Per-item overhead in a run, in bytes.
 const ITEM_BYTES: usize = size_of::<RunItemHeader>() + 2;
 
-/// The largest change: what [`items::Limits::change`] must be at least.
+/// The size of the largest change: the minimum for [`items::Limits::change`].
 #[must_use]
 pub const fn change_needs() -> Needs {
     Needs { items: EDITS_MAX as u32, value_bytes: BYTES_MAX as u32 }
@@ -56,7 +53,7 @@ struct Entry {
     len: u32,
 }
 
-/// Edits being gathered.
+/// The edits collected so far.
 pub(super) struct Changes<'m> {
     entries: Vec<Entry, EDITS_MAX>,
     bytes: &'m mut [u8],
@@ -79,7 +76,7 @@ impl<'m> Changes<'m> {
         self.len += value.len();
         debug_assert!(self.entries.iter().all(|entry| entry.key != key));
         let added = self.entries.push(entry);
-        assert!(added.is_ok(), "no change is larger");
+        assert!(added.is_ok(), "a change has at most EDITS_MAX edits");
     }
 
     pub(super) fn create(&mut self, key: Key, value: &[u8]) {
@@ -102,7 +99,7 @@ impl<'m> Changes<'m> {
         self.add(Kind::DeleteBlind, key, &[]);
     }
 
-    /// The three items of a new entry.
+    /// Creates the three items of a directory entry.
     pub(super) fn create_entry(&mut self, dir: Ino, entry: &Dirent<'_>) {
         let mut buf = [0; VALUE_BYTES_MAX];
         let value = entry.emit(&mut buf);
@@ -111,7 +108,7 @@ impl<'m> Changes<'m> {
         self.create(Key::backref(entry.ino, dir, entry.pos), value);
     }
 
-    /// The same three, of an entry that has named another inode.
+    /// Points an entry's three items at another inode than `old`.
     pub(super) fn replace_entry(&mut self, dir: Ino, old: Ino, entry: &Dirent<'_>) {
         let mut buf = [0; VALUE_BYTES_MAX];
         let value = entry.emit(&mut buf);
@@ -121,14 +118,14 @@ impl<'m> Changes<'m> {
         self.create(Key::backref(entry.ino, dir, entry.pos), value);
     }
 
-    /// The same three, removed.
+    /// Deletes an entry's three items.
     pub(super) fn delete_entry(&mut self, dir: Ino, found: &Found) {
         self.delete(Key::dirent(dir, found.hash, found.pos));
         self.delete(Key::readdir(dir, found.pos));
         self.delete(Key::backref(found.ino, dir, found.pos));
     }
 
-    /// An extent that was there before, or wasn't, as it is now.
+    /// Creates an extent item, or replaces it if it `existed`.
     pub(super) fn put_extent(&mut self, ino: Ino, extent: &FileExtent, existed: bool) {
         let (key, value) = (Key::extent(ino, extent.last), extent.emit());
         let kind = if existed { Kind::Replace } else { Kind::Create };
@@ -183,13 +180,13 @@ impl Run<'_, '_, '_, '_> {
         changes.replace(Key::inode(ino), new.emit().as_bytes());
     }
 
-    /// Applies what was gathered, all of it; or waits, and nothing has changed.
+    /// Applies all collected edits, or stops without changing anything.
     pub(super) fn apply(&mut self) -> Result<(), Stop> {
         self.apply_as(None)
     }
 
-    /// The effect of what was gathered, by the bytes that it adds and removes. A change that writes
-    /// more than a block counts as growth, so that deletes never need much space at a time.
+    /// The effect of the collected edits, judged by the bytes added and removed. A change that
+    /// writes more than a block counts as growth, so that deletes never need much space at a time.
     fn effect(&mut self) -> Result<Effect, Stop> {
         let (mut added, mut removed) = (0, 0);
         for at in 0..self.fs.changes.entries.len() {
@@ -227,7 +224,8 @@ impl Run<'_, '_, '_, '_> {
             }
         }
         match self.apply_admitted() {
-            // No transaction would make room: the blocks for runs do not hold even this change.
+            // Nothing is dirty, so no commit would help: the blocks for runs are too few for this
+            // change.
             Err(Stop::Wait(Wait::Durable)) if self.cx.items.usage().dirty_items == 0 => {
                 let effect = effect_of(self)?;
                 Err(self.want_runs(effect))
@@ -237,7 +235,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     fn apply_admitted(&mut self) -> Result<(), Stop> {
-        // Filled where it stands: to move it would copy the room for the largest change.
+        // Built in place: moving the vector would copy its full capacity.
         let mut edits = Vec::<_, EDITS_MAX>::new();
         edits.extend(self.fs.changes.edits());
         let plan = loop {
@@ -250,15 +248,15 @@ impl Run<'_, '_, '_, '_> {
                 Err(items::Stop::Wait(items::Wait::Snapshot)) => {
                     return Err(Wait::Snapshot.into());
                 }
-                // Everything was looked at before: an entry that lacks a twin, an index out of
-                // step.
+                // Planning has read every item, so this is corruption: an entry lacks one of its
+                // items, or an index is inconsistent.
                 Err(items::Stop::Fail(_)) => return Err(OpError::Io.into()),
             }
         };
         self.cx.items.apply(plan, &edits);
         for entry in &self.fs.changes.entries {
             let name = LockName::covering(&entry.key).expect("every item is under a lock");
-            assert!(self.task.held.contains(&name), "only what this task has locked changes");
+            assert!(self.task.held.contains(&name), "the task holds the lock of each edited key");
             self.cx.locks.mark_dirty(&name, self.cx.seq);
         }
         self.fs.needed_for_data = self.cx.items.edits();

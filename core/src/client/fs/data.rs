@@ -1,15 +1,13 @@
-//! File data: which blocks hold them, and the file's size.
+//! File data operations: block mapping, reads, writes and size changes.
 //!
-//! A write goes through these states for up to [`STRETCHES_MAX`] stretches at a time:
+//! A write takes up to [`STRETCHES_MAX`] ranges at a time through these states:
 //!
 //! ```text
 //!   hole --allocate--> reserved --Step::Transfer--> (on the device) --written--> data
 //! ```
 //!
-//! The inode changes with the last step only: size, times, counters and the extents become what
-//! they are together. Data are written in place where there are some.
-//!
-//! What this module deliberately doesn't know: bytes.
+//! The inode changes only in the last step, which updates size, times, block counts and extents
+//! atomically. Existing data is overwritten in place.
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
@@ -30,26 +28,26 @@ use zerocopy::IntoBytes;
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Most blocks that are allocated at a time, for a write and what is expected to follow it: 8 MiB.
+/// Maximum blocks per allocation, including speculative preallocation: 8 MiB.
 const ALLOCATE_MAX: u64 = 2048;
 
-type Stretches = Vec<Stretch, STRETCHES_MAX>;
+type IoRanges = Vec<Stretch, STRETCHES_MAX>;
 
-/// The block of an extent that holds this block of the file.
+/// The device block of file block `block`, in an extent that starts at device block `at`.
 fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
     BlockNo(at.0 + (block.0 - extent.first().0))
 }
 
-/// Adds bytes to those of a transfer. They belong to the last stretch if both are holes.
-fn add(stretches: &mut Stretches, at: u64, end: u64, place: Place) -> bool {
+/// Appends a range to a transfer, merging adjacent holes. Returns false if the list is full.
+fn add(ranges: &mut IoRanges, at: u64, end: u64, place: Place) -> bool {
     let len = (end - at) as u32;
-    if let (Some(last), Place::Hole) = (stretches.last_mut(), place)
+    if let (Some(last), Place::Hole) = (ranges.last_mut(), place)
         && last.place == Place::Hole
     {
         last.len += len;
         return true;
     }
-    stretches.push(Stretch { at, len, place }).is_ok()
+    ranges.push(Stretch { at, len, place }).is_ok()
 }
 
 impl Run<'_, '_, '_, '_> {
@@ -67,7 +65,7 @@ impl Run<'_, '_, '_, '_> {
         self.claim(ino, false)?;
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.file(ino)?;
-        self.task.seen = Some((&inode).into());
+        self.task.file_state = Some((&inode).into());
         match self.task.moving {
             Moving::No => {}
             Moving::Under(_) => return Err(Wait::Busy(ino).into()),
@@ -81,10 +79,10 @@ impl Run<'_, '_, '_, '_> {
             return Ok(Reply::Count(self.task.progress));
         }
         let start = from;
-        let mut stretches = Stretches::new();
+        let mut ranges = IoRanges::new();
         while from < end {
             let (place, to) = self.place(ino, from, end)?;
-            if !add(&mut stretches, from, to, place) {
+            if !add(&mut ranges, from, to, place) {
                 break;
             }
             from = to;
@@ -92,7 +90,7 @@ impl Run<'_, '_, '_, '_> {
         if from - at == u64::from(len) {
             self.fs.last_reads.add(self.cx.op, ino, at, len);
         }
-        Err(self.move_data(ino, Direction::Read, stretches, start, from))
+        Err(self.move_data(ino, Direction::Read, ranges, start, from))
     }
 
     pub(super) fn read_pages(
@@ -108,7 +106,7 @@ impl Run<'_, '_, '_, '_> {
         self.claim(ino, false)?;
         let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
         if locked.is_err() && !is_active(Mutant::PagesWaitInFile) {
-            // The lock may be waiting for other pages of this file to be written.
+            // The lock may be waiting for writeback of other pages of this file, so drop the claim.
             self.task.busy = None;
             self.fs.table.unclaim(ino, false);
         }
@@ -116,14 +114,14 @@ impl Run<'_, '_, '_, '_> {
         let is_first = self.task.moving == Moving::No;
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
-                let hole = Stretches::from_iter([Stretch { at, len: 1, place: Place::Hole }]);
+                let hole = IoRanges::from_iter([Stretch { at, len: 1, place: Place::Hole }]);
                 Err(self.move_data(ino, Direction::Read, hole, at, at))
             }
             reply => Ok(reply),
         }
     }
 
-    /// Where the byte at `from` is, and up to where those that follow it are there too.
+    /// The mapping of the byte at `from`, and the offset at which that mapping ends.
     fn place(&mut self, ino: Ino, from: u64, end: u64) -> Result<(Place, u64), Stop> {
         let block = FileBlock(from / BLOCK);
         let Some(extent) = self.extent(ino, block)? else { return Ok((Place::Hole, end)) };
@@ -142,17 +140,17 @@ impl Run<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         direction: Direction,
-        stretches: Stretches,
+        ranges: IoRanges,
         from: u64,
         to: u64,
     ) -> Stop {
         self.task.moving = Moving::Under((to - from) as u32);
         let epochs = self.cx.locks.epochs(&LockName::inode(ino));
-        self.task.transfer = Some(Transfer { direction, stretches, epochs });
+        self.task.transfer = Some(Transfer { direction, stretches: ranges, epochs });
         Stop::Transfer
     }
 
-    /// Writes what can be written, which the task's progress says.
+    /// Writes as much as possible. `task.progress` counts the bytes written.
     pub(super) fn write(
         &mut self,
         ino: Ino,
@@ -183,15 +181,15 @@ impl Run<'_, '_, '_, '_> {
             WriteAt::End => (inode.size, u64::MAX),
             WriteAt::Mapped(at) => (at, inode.size),
         };
-        let partly = !matches!(at, WriteAt::Mapped(_));
-        // Where an append goes is decided once.
+        let may_be_short = !matches!(at, WriteAt::Mapped(_));
+        // The offset of an append is chosen once.
         let at = *self.task.at.get_or_insert(wanted);
         let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
         let end = end.ok_or(OpError::FileTooBig)?.min(end_max);
         if inode.offline_blocks > 0 {
             return Err(OpError::NotSupported.into());
         }
-        if !partly && at >= end {
+        if !may_be_short && at >= end {
             return Ok(());
         }
         if len > 0 {
@@ -204,31 +202,33 @@ impl Run<'_, '_, '_, '_> {
             match self.task.moving {
                 Moving::No if from >= end => return Ok(()),
                 Moving::No => match self.allocate(ino, handle, from, end) {
-                    Ok((stretches, to)) => {
-                        return Err(self.move_data(ino, Direction::Write, stretches, from, to));
+                    Ok((ranges, to)) => {
+                        return Err(self.move_data(ino, Direction::Write, ranges, from, to));
                     }
-                    Err(Stop::Fail(_)) if partly && self.task.progress > 0 => return Ok(()),
+                    Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),
                 },
                 Moving::Under(_) => return Err(Wait::Busy(ino).into()),
                 Moving::Done(bytes, true) => {
                     match self.written(ino, from, from + u64::from(bytes), clear_setid) {
-                        Err(Stop::Fail(OpError::NoSpace)) if partly && self.task.progress > 0 => {
+                        Err(Stop::Fail(OpError::NoSpace))
+                            if may_be_short && self.task.progress > 0 =>
+                        {
                             return Ok(());
                         }
                         result => result?,
                     }
                     self.task.progress += bytes;
                 }
-                Moving::Done(_, false) if partly && self.task.progress > 0 => return Ok(()),
+                Moving::Done(_, false) if may_be_short && self.task.progress > 0 => return Ok(()),
                 Moving::Done(_, false) => return Err(OpError::Io.into()),
             }
             self.task.moving = Moving::No;
         }
     }
 
-    /// Says how much was written; if that must be durable, once it is. Nobody has to wait for the
-    /// file meanwhile.
+    /// Replies with the byte count. A synchronous write first releases the file and waits for
+    /// durability.
     pub(super) fn answer_write(
         &mut self,
         ino: Ino,
@@ -242,18 +242,17 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Count(self.task.progress))
     }
 
-    /// Blocks for as many of these bytes as one transfer can name: those that are mapped, and new
-    /// ones.
+    /// Maps as many of these bytes as fit in one transfer, allocating blocks for holes.
     fn allocate(
         &mut self,
         ino: Ino,
         handle: Handle,
         from: u64,
         end: u64,
-    ) -> Result<(Stretches, u64), Stop> {
-        let mut stretches = Stretches::new();
+    ) -> Result<(IoRanges, u64), Stop> {
+        let mut ranges = IoRanges::new();
         let mut at = from;
-        while at < end && !stretches.is_full() {
+        while at < end && !ranges.is_full() {
             let block = FileBlock(at / BLOCK);
             let extent = self.extent(ino, block)?.filter(|extent| extent.first() <= block);
             let Some(extent) = extent else {
@@ -261,14 +260,13 @@ impl Run<'_, '_, '_, '_> {
                 let changed = self.task.changed;
                 match self.fill_hole(ino, block, last, Some(handle)) {
                     Ok(()) => {
-                        // Blocks that are reserved show nowhere, so the write can still be given
-                        // up.
+                        // Reserved blocks are invisible, so the write can still be aborted.
                         self.task.changed = changed;
                         continue;
                     }
-                    // What there is no space for is left out. What there is none for yet is
-                    // waited for: nobody is to see a part of the write meanwhile.
-                    Err(Stop::Fail(_)) if !stretches.is_empty() => break,
+                    // Without space the write is short. If space is only pending, it waits instead,
+                    // so that no reader sees a partial write meanwhile.
+                    Err(Stop::Fail(_)) if !ranges.is_empty() => break,
                     Err(stop) => return Err(stop),
                 }
             };
@@ -280,15 +278,15 @@ impl Run<'_, '_, '_, '_> {
                     return Err(OpError::NotSupported.into());
                 }
             };
-            add(&mut stretches, at, to, place);
+            add(&mut ranges, at, to, place);
             at = to;
         }
-        Ok((stretches, at))
+        Ok((ranges, at))
     }
 
-    /// Reserves blocks for the hole that begins at `first`, up to `last`. When a file grows write
-    /// by write, also for what is likely to follow: as many as this handle has had, so that who
-    /// opens a file to append a line reserves nothing ahead, and has nothing to give back.
+    /// Reserves blocks for the hole from `first` up to `last`. For a file that grows by appends it
+    /// also preallocates as many blocks as this handle has reserved so far. So a program that opens
+    /// a file to append one line preallocates nothing, and has nothing to free at close.
     pub(super) fn fill_hole(
         &mut self,
         ino: Ino,
@@ -300,7 +298,7 @@ impl Run<'_, '_, '_, '_> {
         let next = self.extent(ino, first)?;
         let room = next.map_or(FileBlock::MAX.0 + 1, |extent| extent.first().0) - first.0;
         let wanted = last.0 - first.0 + 1;
-        // Who has asked for space needs no guesses.
+        // No speculative preallocation after fallocate(2).
         let grows = first.0 == inode.online_blocks && !inode.preallocated;
         let ahead = match writes {
             Some(handle) if grows => self.fs.table.blocks_reserved(handle).0.min(first.0),
@@ -337,7 +335,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// The data of these bytes are on the device.
+    /// Updates extents and inode after the data of these bytes has reached the device.
     fn written(&mut self, ino: Ino, from: u64, to: u64, clear_setid: bool) -> Result<(), Stop> {
         let inode = self.file(ino)?;
         let mut new = inode;
@@ -346,7 +344,7 @@ impl Run<'_, '_, '_, '_> {
         }
         let (first, last) = (FileBlock(from / BLOCK), FileBlock((to - 1) / BLOCK));
         let (old, reached) = self.extents_near(ino, first, last)?;
-        assert!(reached >= last, "a transfer names fewer stretches than a patch");
+        assert!(reached >= last, "a transfer has fewer ranges than a patch");
         let patch = Patch::plan(&old, first, last, Change::Write);
         new.size = new.size.max(to);
         new.data_version += 1;
@@ -354,8 +352,8 @@ impl Run<'_, '_, '_, '_> {
         self.apply_write(ino, &inode, new, &patch)
     }
 
-    /// The extents that hold these blocks, and their neighbours; and the last block up to which
-    /// these are all.
+    /// The extents that overlap or adjoin these blocks, and the last block up to which the list is
+    /// complete.
     pub(super) fn extents_near(
         &mut self,
         ino: Ino,
@@ -369,7 +367,7 @@ impl Run<'_, '_, '_, '_> {
                 break;
             }
             let added = extents.push(extent);
-            assert!(added.is_ok(), "there is room");
+            assert!(added.is_ok(), "the loop ends when the list is full");
             if extents.is_full() {
                 return Ok((extents, last.min(extent.last)));
             }
@@ -396,14 +394,14 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// What the inode counts as unwritten after a patch. Writes reserve blocks too, which are left
-    /// out while nothing is counted: most files never pay for the count.
+    /// The inode's count of unwritten blocks after a patch. Blocks that writes reserve are not
+    /// counted while the count is zero, so most files never pay for maintaining it.
     fn unwritten(&self, inode: &Inode, patch: &Patch) -> u32 {
         let most = if self.fs.acls { u32::MAX } else { 0 };
         (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, most.into()) as u32
     }
 
-    /// Adds that count to the changes, where nothing else of the inode changes: no news for feeds.
+    /// Adds an edit that updates only that count. The inode does not move in the change feeds.
     pub(super) fn put_unwritten(&mut self, ino: Ino, old: &Inode, patch: &Patch) {
         let new = Inode { unwritten_blocks: self.unwritten(old, patch), ..*old };
         if new != *old {
@@ -411,7 +409,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Changes extents, and the inode with them.
+    /// Applies a patch to the extents and updates the inode.
     pub(super) fn apply_patch(
         &mut self,
         ino: Ino,
@@ -440,8 +438,8 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Gives the file another size, with the other attributes.
-    /// [`finish_truncation`](Self::finish_truncation) does the rest.
+    /// Sets the file's size and the other attributes, then calls
+    /// [`finish_truncation`](Self::finish_truncation).
     pub(super) fn resize(&mut self, ino: Ino, size: u64, set: &SetAttr) -> Result<(), Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
@@ -456,8 +454,8 @@ impl Run<'_, '_, '_, '_> {
         self.set(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
         if size <= inode.size {
-            let behind = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
-            new.truncating = behind.is_some();
+            let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
+            new.truncating = past_end.is_some();
             new.preallocated = false;
         }
         self.lock_indices(&[(Some(&inode), true)])?;
@@ -471,15 +469,14 @@ impl Run<'_, '_, '_, '_> {
         self.finish_truncation(ino)
     }
 
-    /// Before a file of this size grows, with nothing written between its end and `to`: has zeros
-    /// put into the last block behind the end. There may be what a truncation has cut off, or what
-    /// an append wrote that a crash has undone.
+    /// Zeroes the last block from EOF (`size`) up to `to`, before the file grows. Those bytes may
+    /// be left from a truncation, or from an append that a crash rolled back.
     pub(super) fn clear_tail(&mut self, ino: Ino, size: u64, to: u64) -> Result<(), Stop> {
         let end = to.min(size.next_multiple_of(BLOCK)).max(size);
         self.zero(ino, size, end, Stage::Tail)
     }
 
-    /// Has bytes of one block zeroed on the device, if it holds data.
+    /// Requests zeroing of bytes within one block, if the block holds data.
     pub(super) fn zero(&mut self, ino: Ino, at: u64, end: u64, stage: Stage) -> Result<(), Stop> {
         let is_done = |(done, from)| done > stage || (done == stage && from <= at);
         if self.task.zeroed.is_some_and(is_done) {
@@ -511,7 +508,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Removes what is behind the end of a file that is being truncated, a patch at a time.
+    /// Frees the extents past EOF of a file that is being truncated, one patch at a time.
     pub(super) fn finish_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
         loop {
             let Some(inode) = self.find_inode(ino)?.filter(|inode| inode.truncating) else {

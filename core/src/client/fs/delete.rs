@@ -1,13 +1,12 @@
-//! Deleting an inode that has no name.
+//! Deletion of an unlinked inode.
 //!
 //! ```text
 //!   extents --> extended attributes --> the inode, its symlink parts, index and orphan entries
 //! ```
 //!
-//! Each arrow is many changes, of bounded size; the orphan entry goes with the last. Whoever finds
-//! one, on any mount and at any time, runs this from the beginning.
-//!
-//! What this module deliberately doesn't know: who else uses the inode. That is asked before.
+//! Each stage is a series of bounded changes, and the last change removes the orphan entry. Any
+//! client that finds an orphan entry can restart the deletion from the beginning. The caller has
+//! checked that no other client uses the inode.
 
 use super::locking::{Wanted, want};
 use super::read::value_room;
@@ -18,16 +17,16 @@ use crate::format::item::{FileKind, Inode, symlink_parts};
 use crate::format::key::{FileBlock, IndexKind, Key};
 use crate::lock::{LockName, Mode};
 
-/// Items of extended attributes that are deleted at a time.
+/// Number of xattr items deleted per change.
 const BATCH: usize = 64;
 
 impl Run<'_, '_, '_, '_> {
-    /// Says whether it was this that deleted the inode: another mount may have been faster.
+    /// Returns whether this call deleted the inode; another client may have done so first.
     pub(super) fn delete(&mut self, ino: Ino) -> Result<bool, Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         if self.fs.table.uses(ino) {
-            // When that ends it is named again.
+            // It is reported as an orphan again when its last use ends.
             self.fs.table.lose_names(ino);
             return Ok(false);
         }
@@ -53,7 +52,7 @@ impl Run<'_, '_, '_, '_> {
             self.apply()?;
         }
         self.finish_truncation(ino)?;
-        // A truncation that stopped half-way may have had another end.
+        // An interrupted truncation may have had a larger target size.
         match self.extent(ino, FileBlock(0))? {
             Some(_) => {
                 let inode = self.find_inode(ino)?.ok_or(OpError::Io)?;
@@ -63,7 +62,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Deletes some of the extended attributes' items; says whether there may be more.
+    /// Deletes one batch of xattr items. Returns whether there may be more.
     fn delete_xattrs(&mut self, ino: Ino) -> Result<bool, Stop> {
         self.fs.changes.clear();
         let last = Key::xattr(ino, u64::MAX, u64::MAX, u8::MAX);
@@ -110,7 +109,7 @@ impl Run<'_, '_, '_, '_> {
         self.apply()
     }
 
-    /// There is no such inode any more: only the note was left.
+    /// Deletes the orphan entry of an inode that no longer exists.
     fn delete_orphan(&mut self, ino: Ino) -> Result<(), Stop> {
         let mut wanted = Wanted::new();
         want(&mut wanted, LockName::index(IndexKind::Orphan, ino.0), Mode::WriteOnly);

@@ -1,13 +1,11 @@
-//! Reads that only wait for the device any more. A write of other blocks need not wait for them, so
-//! a virtual machine's disk has both under way together.
+//! Reads that wait only for their final transfer. A write to other blocks need not wait for them,
+//! so a virtual machine's disk image can have reads and writes in flight together.
 //!
 //! # Invariants
 //!
-//! * Such a read knows all its blocks, and ends before its file does. No write changes what it
-//!   answers, but one to these blocks.
-//! * One for which there is no room here is waited for.
-//!
-//! What this module deliberately doesn't know: who else has claimed the file.
+//! * A listed read has mapped all its blocks and does not extend past EOF. Only a write to these
+//!   blocks can change its result.
+//! * A read that does not fit in the list blocks writes as usual.
 
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::client::OpId;
@@ -15,7 +13,7 @@ use crate::mutant::{Mutant, is_active};
 use core::ops::Range;
 use heapless::Vec;
 
-/// Who reads which blocks of which file.
+/// The task, file and block range of each such read.
 #[derive(Debug, Default)]
 pub(super) struct LastReads(Vec<(OpId, Ino, Range<u64>), 128>);
 
@@ -30,15 +28,15 @@ impl LastReads {
         }
     }
 
-    /// How many of them a write of these bytes may pass.
+    /// The number of listed reads of the file that a write of these bytes does not overlap.
     pub(super) fn count_beside(&self, ino: Ino, at: u64, len: u32) -> u32 {
         let written = blocks(at, len);
-        let is_beside = |read: &Range<u64>| {
+        let is_disjoint = |read: &Range<u64>| {
             read.end <= written.start
                 || written.end <= read.start
                 || is_active(Mutant::WriteIntoRead)
         };
-        self.0.iter().filter(|(_, file, read)| *file == ino && is_beside(read)).count() as u32
+        self.0.iter().filter(|(_, file, read)| *file == ino && is_disjoint(read)).count() as u32
     }
 }
 

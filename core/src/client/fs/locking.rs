@@ -1,4 +1,4 @@
-//! Which locks a task holds, and in which order it gets them.
+//! Lock acquisition by tasks: local inode claims, and cluster locks in rank order.
 
 use super::{HOLDS_MAX, Run, Stop, Wait};
 use crate::client::op::OpError;
@@ -9,17 +9,17 @@ use crate::lock::client::{Acquired, Class, Refused};
 use crate::lock::{LockName, Mode, Scope};
 use heapless::Vec;
 
-/// Locks that a task wants at a time.
+/// The locks to acquire in one call.
 pub(super) type Wanted = Vec<(LockName, Mode), HOLDS_MAX>;
 
 impl Run<'_, '_, '_, '_> {
-    /// Excludes other tasks of this mount that need several changes from the inode; or, if not
-    /// exclusive, only those that change it. One inode for each task.
+    /// Claims an inode against other multi-step tasks of this client. A shared claim excludes only
+    /// writers. A task claims at most one inode.
     pub(super) fn claim(&mut self, ino: Ino, exclusive: bool) -> Result<(), Stop> {
         self.claim_past(ino, exclusive, 0)
     }
 
-    /// The same, where so many of those that read are not in its way.
+    /// As [`claim`](Self::claim), ignoring `passed` readers that do not conflict.
     pub(super) fn claim_past(
         &mut self,
         ino: Ino,
@@ -27,14 +27,15 @@ impl Run<'_, '_, '_, '_> {
         passed: u32,
     ) -> Result<(), Stop> {
         if let Some(busy) = self.task.busy {
-            assert!(busy == (ino, exclusive), "a task excludes from one inode");
+            assert!(busy == (ino, exclusive), "a task claims one inode");
             return Ok(());
         }
         let turn = self.fs.give_up_turn(self.task);
         turn.filter(|turn| *turn != ino).into_iter().for_each(|turn| self.task.note_released(turn));
         if !self.fs.table.claim(ino, exclusive, passed)? {
             self.task.turn = exclusive.then_some(ino);
-            // The other task may wait for a lock that isn't given again before this one lets go.
+            // The other task may wait for a lock that is not granted again until this one releases
+            // it.
             while let Some(held) = self.task.held.last().copied() {
                 self.release(&held);
             }
@@ -45,7 +46,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Holds the groups of these inodes, in this mode each.
+    /// Locks the groups of these inodes, each in the given mode.
     pub(super) fn lock_inodes(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
         let mut wanted = Wanted::new();
         for (ino, mode) in inodes {
@@ -54,7 +55,7 @@ impl Run<'_, '_, '_, '_> {
         self.lock(wanted)
     }
 
-    /// The same of one inode, for which it doesn't wait as it does for other locks.
+    /// Locks one inode, waiting in `class` instead of the task's own class.
     pub(super) fn lock_as(&mut self, class: Class, ino: Ino, mode: Mode) -> Result<(), Stop> {
         let usual = core::mem::replace(&mut self.cx.class, class);
         let locked = self.lock_inodes(&[(ino, mode)]);
@@ -62,8 +63,8 @@ impl Run<'_, '_, '_, '_> {
         locked
     }
 
-    /// The same, and those of no other inodes: what was looked at on the way is needed no more, and
-    /// a change may need all the room there is.
+    /// Locks these inodes and releases all other inode locks: those are no longer needed, and a
+    /// change may need all of `HOLDS_MAX`.
     pub(super) fn lock_only(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
         let is_spare = |held: &LockName| {
             let wanted = inodes.iter().any(|(ino, _)| LockName::inode(*ino) == *held);
@@ -75,13 +76,13 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(inodes)
     }
 
-    /// Holds the index regions that a change of these inodes writes to: where their entries are,
-    /// and where they will be. `true` says that the data change too, and for a new inode.
+    /// Locks the old and new index regions of these inodes. `None` is a new inode; `true` means
+    /// that the data index changes too.
     pub(super) fn lock_indices(&mut self, inodes: &[(Option<&Inode>, bool)]) -> Result<(), Stop> {
         self.lock(self.indices(inodes))
     }
 
-    /// The same, and the region of the list of inodes without names in which this one is.
+    /// As [`lock_indices`](Self::lock_indices), plus the orphan index region of `ino`.
     pub(super) fn lock_with_orphan(
         &mut self,
         inodes: &[(Option<&Inode>, bool)],
@@ -121,13 +122,13 @@ impl Run<'_, '_, '_, '_> {
         wanted
     }
 
-    /// Holds these locks, and maybe others.
+    /// Acquires these locks in rank order. Other locks may stay held.
     pub(super) fn lock(&mut self, mut wanted: Wanted) -> Result<(), Stop> {
         wanted.sort_unstable_by_key(|(name, _)| name.rank());
         for (name, mode) in &wanted {
             loop {
-                // What stands behind in the order is released first, and so is what would have to
-                // be upgraded: two mounts that did so would wait for each other for ever.
+                // First release locks of later rank, and a lock that would need an upgrade: two
+                // clients that upgrade would deadlock.
                 self.give_up_place(name);
                 self.release_from(name.rank(), *mode, name);
                 if self.task.held.contains(name) || self.task.held.len() < HOLDS_MAX {
@@ -135,7 +136,7 @@ impl Run<'_, '_, '_, '_> {
                 }
                 let held = self.task.held.iter().rev().copied();
                 let mut spare = held.filter(|held| wanted.iter().all(|(name, _)| name != held));
-                let spare = spare.next().expect("no more is wanted than can be held");
+                let spare = spare.next().expect("at most HOLDS_MAX locks are wanted");
                 self.release(&spare);
             }
             let (now, op, class) = (self.cx.now, self.cx.op, self.cx.class);
@@ -143,7 +144,7 @@ impl Run<'_, '_, '_, '_> {
                 Ok(acquired) => {
                     if !self.task.held.contains(name) {
                         let held = self.task.held.push(*name);
-                        assert!(held.is_ok(), "there is room");
+                        assert!(held.is_ok(), "a spare lock was released");
                     }
                     match acquired {
                         Acquired::Held { refresh: _ } => self.task.waits.take_if(|at| at == name),
@@ -154,13 +155,15 @@ impl Run<'_, '_, '_, '_> {
                     };
                 }
                 Err(Refused::Server(_)) => return Err(OpError::Again.into()),
-                Err(Refused::Upgrade | Refused::Holds) => unreachable!("released before"),
+                Err(Refused::Upgrade | Refused::Holds) => {
+                    unreachable!("conflicting holds were released")
+                }
             }
         }
         Ok(())
     }
 
-    /// Makes way for a lock: nothing behind it is held, unless it is held itself in that mode.
+    /// Releases all locks from `rank` on, unless `name` is already held in a sufficient mode.
     fn release_from(&mut self, rank: (u8, u8, u64), mode: Mode, name: &LockName) {
         let (now, op, class) = (self.cx.now, self.cx.op, self.cx.class);
         if self.task.held.contains(name) {
@@ -174,7 +177,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Leaves the line for another lock than this, or gives up what came of waiting in it.
+    /// Cancels the wait for another lock than `name`, or releases that lock if it was granted.
     fn give_up_place(&mut self, name: &LockName) {
         if !self.task.held.contains(name)
             && let Some(waits) = self.task.waits.take()
@@ -189,14 +192,14 @@ impl Run<'_, '_, '_, '_> {
     }
 }
 
-/// Adds a lock to those wanted, in the stronger mode if it is among them.
+/// Adds a lock to `wanted`. If it is already listed, keeps the stronger mode.
 pub(super) fn want(wanted: &mut Wanted, name: LockName, mode: Mode) {
     match wanted.iter_mut().find(|(wanted, _)| *wanted == name) {
         Some((_, known)) if known.covers(mode) => {}
         Some((_, known)) => *known = mode,
         None => {
             let added = wanted.push((name, mode));
-            assert!(added.is_ok(), "no task wants more");
+            assert!(added.is_ok(), "at most HOLDS_MAX locks are wanted");
         }
     }
 }

@@ -1,12 +1,10 @@
-//! Changes of a file's extents, as arithmetic.
+//! Extent map arithmetic: plans changes to a file's extents, without touching items.
 //!
 //! # Invariants
 //!
-//! * Extents of one file don't overlap, and are in the order of their blocks. Those that could be
-//!   one become one where a change touches them.
-//! * A patch changes blocks of its region only; outside, each block is mapped as before.
-//!
-//! What this module deliberately doesn't know: items, and where blocks come from and go to.
+//! * A file's extents are sorted and do not overlap. A patch merges the contiguous extents that it
+//!   touches.
+//! * A patch changes the mapping only of blocks in its range.
 
 use super::pools::FREED_PER_CHANGE;
 use crate::format::BlockNo;
@@ -15,22 +13,22 @@ use crate::format::item::{FileExtent, Mapping};
 use crate::format::key::FileBlock;
 use heapless::Vec;
 
-/// Most extents that one patch looks at: it may free each of them.
+/// Maximum number of input extents of a patch. Each of them may be freed.
 pub const PATCH_MAX: usize = FREED_PER_CHANGE;
 
-/// Most extents that one patch leaves: two may be split.
+/// Maximum number of output extents of a patch. Two extents may be split.
 const NEW_MAX: usize = PATCH_MAX + 3;
 
-/// What happens to the blocks of a region.
+/// The operation on a range of blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Reserved blocks hold data now.
+    /// Marks reserved blocks as written.
     Write,
-    /// Blocks that hold data read as zeros.
+    /// Marks written blocks as reserved, so that they read as zeros.
     Blank,
-    /// Nothing is mapped there any more.
+    /// Unmaps the blocks.
     Free,
-    /// What is a hole all over gets reserved blocks, from this one on.
+    /// Maps a hole to reserved blocks, starting at this device block.
     Fill(BlockNo),
 }
 
@@ -41,15 +39,15 @@ pub struct Patch {
     pub old: Vec<FileExtent, PATCH_MAX>,
     /// Extents after.
     pub new: Vec<FileExtent, NEW_MAX>,
-    /// What is freed.
+    /// Device extents that are freed.
     pub freed: Vec<Extent, PATCH_MAX>,
-    /// How many blocks more hold data.
+    /// Change in the number of blocks that hold data.
     pub online: i64,
-    /// How many blocks fewer are offline.
+    /// Number of offline blocks removed.
     pub offline_gone: u64,
 }
 
-/// The mapping so many blocks further.
+/// The mapping of the block `by` blocks later in the same extent.
 fn advance(mapping: Mapping, by: u64) -> Mapping {
     match mapping {
         Mapping::Data(at) => Mapping::Data(BlockNo(at.0 + by)),
@@ -70,12 +68,12 @@ fn part(extent: &FileExtent, first: u64, last: u64) -> Option<FileExtent> {
 }
 
 impl Patch {
-    /// Plans a change of the blocks from `first` to `last`. `old` are all extents that hold one of
-    /// them, in order, at most [`PATCH_MAX`]; and may be their neighbours.
+    /// Plans a change of blocks `first..=last`. `old` must list, in order, all extents that overlap
+    /// them, and may include their neighbours; at most [`PATCH_MAX`].
     #[must_use]
     pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
         let new = Vec::new();
-        let old_list = Vec::from_slice(old).expect("no more were asked for");
+        let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
         let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_gone: 0 };
         let (first, last) = (first.0, last.0);
         let mut filling = match change {
@@ -108,7 +106,7 @@ impl Patch {
         patch
     }
 
-    /// How many blocks more are reserved and not written.
+    /// Change in the number of reserved, unwritten blocks.
     #[must_use]
     pub fn unwritten(&self) -> i64 {
         let count = |extents: &[FileExtent]| {
@@ -148,11 +146,11 @@ impl Patch {
         }
         if let Some(first) = run {
             let freed = self.freed.push(Extent::new(first, len));
-            assert!(freed.is_ok(), "one for each extent");
+            assert!(freed.is_ok(), "each old extent is freed at most once");
         }
     }
 
-    /// Adds an extent behind the others, or to the last of them.
+    /// Appends an extent, merging it with the last one if they are contiguous.
     fn push(&mut self, extent: FileExtent) {
         if let Some(before) = self.new.last_mut()
             && before.last.0 + 1 == extent.first().0
@@ -163,7 +161,7 @@ impl Patch {
             return;
         }
         let added = self.new.push(extent);
-        assert!(added.is_ok(), "two are split at most, and one is added");
+        assert!(added.is_ok(), "a patch adds at most three extents");
     }
 }
 

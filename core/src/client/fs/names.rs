@@ -1,15 +1,13 @@
-//! Operations on names: finding, making, linking and removing entries, and listing them.
+//! Directory operations: lookup, create, link, remove, open and readdir.
 //!
 //! # Invariants
 //!
-//! * An entry's three items have one value, and come and go together. A position is never used
-//!   again by another name. One that comes to name another inode stays where it is, so that who
-//!   lists the directory meanwhile finds it.
-//! * A directory's size is the sum of the lengths of its names; its link count is 2, and one for
-//!   each directory in it.
-//! * With the last name of an inode goes an orphan entry into the index, in the same change.
-//!
-//! What this module deliberately doesn't know: what a kernel remembers.
+//! * An entry's three items have the same value, and are created and deleted together. A readdir
+//!   position is never reused for another name. An entry that is pointed at another inode keeps its
+//!   position, so a concurrent listing still finds it.
+//! * A directory's size is the sum of its name lengths. Its link count is 2 plus the number of its
+//!   subdirectories.
+//! * The change that removes an inode's last link also creates its orphan entry.
 
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
 use super::read::{Found, attr, value_room};
@@ -27,10 +25,10 @@ use crate::format::key::{FIRST_POS, Key, LAST_POS, name_hash};
 use crate::lock::Mode;
 use crate::mutant::{Mutant, is_active};
 
-/// What is made, beside its name.
-struct Making<'a> {
+/// The parameters of a new inode.
+struct NewInode<'a> {
     kind: FileKind,
-    /// Permissions asked for, and what the mask leaves of them.
+    /// The requested mode bits, before and after the umask.
     asked: u16,
     masked: u16,
     rdev: u32,
@@ -39,9 +37,9 @@ struct Making<'a> {
 }
 
 impl Run<'_, '_, '_, '_> {
-    /// Holds the directory's lock, and that of the inode an entry named when an earlier run looked.
-    /// Whose lock comes first in the order isn't known before: with the directory's alone, what was
-    /// waited for would be given up, by this run and each that follows.
+    /// Locks the directory and the inode that the entry named in an earlier attempt. The inode's
+    /// lock may rank first. Locking the directory alone would then release the lock just waited
+    /// for, in this attempt and every later one.
     fn lock_guessed(&mut self, dir: Ino, mode: Mode) -> Result<(), Stop> {
         match self.task.guess {
             None => self.lock_only(&[(dir, mode)]),
@@ -49,7 +47,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Holds the directory's lock and that of the inode an entry names, and gives both.
+    /// Locks a directory and the inode that `name` refers to, and returns both.
     fn with_entry(
         &mut self,
         dir: Ino,
@@ -62,7 +60,7 @@ impl Run<'_, '_, '_, '_> {
             let parent = self.directory(dir)?;
             self.may(&parent, SEARCH)?;
             let Some(found) = self.entry(dir, name)? else { return Ok((parent, None)) };
-            // Only now is it known which inode's lock is needed; with it, everything is read again.
+            // Only now is the inode known. Lock it, then read everything again.
             self.task.guess = Some(found.ino);
             if guess == self.task.guess {
                 let inode = self.find_inode(found.ino)?.ok_or(OpError::Io)?;
@@ -94,8 +92,8 @@ impl Run<'_, '_, '_, '_> {
     }
 
     pub(super) fn symlink(&mut self, dir: Ino, name: Name<'_>) -> Result<Reply, Stop> {
-        let lent = self.lent.take().ok_or(OpError::Invalid)?;
-        let target = lent.buf.get(..lent.len).ok_or(OpError::Invalid)?;
+        let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+        let target = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
         if target.len() > TARGET_BYTES_MAX {
             return Err(OpError::NameTooLong.into());
         }
@@ -106,8 +104,8 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::Invalid.into());
         }
         let kind = FileKind::Symlink;
-        let making = Making { kind, asked: 0o777, masked: 0o777, rdev: 0, target };
-        self.make(dir, Some(name), &making, false).map(|(attr, _)| Reply::Entry(attr))
+        let spec = NewInode { kind, asked: 0o777, masked: 0o777, rdev: 0, target };
+        self.make(dir, Some(name), &spec, false).map(|(attr, _)| Reply::Entry(attr))
     }
 
     pub(super) fn mknod(
@@ -119,16 +117,16 @@ impl Run<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         let (asked, masked) = (mode.permissions, mode.masked());
         let (kind, rdev) = (node.kind(), node.rdev());
-        let making = Making { kind, asked, masked, rdev, target: &[] };
-        self.make(dir, Some(name), &making, false).map(|(attr, _)| Reply::Entry(attr))
+        let spec = NewInode { kind, asked, masked, rdev, target: &[] };
+        self.make(dir, Some(name), &spec, false).map(|(attr, _)| Reply::Entry(attr))
     }
 
     pub(super) fn mkdir(&mut self, dir: Ino, name: Name<'_>, mode: NewMode) -> Result<Reply, Stop> {
         let asked = mode.permissions & (0o777 | STICKY);
         let masked = NewMode { permissions: asked, ..mode }.masked();
         let kind = FileKind::Directory;
-        let making = Making { kind, asked, masked, rdev: 0, target: &[] };
-        self.make(dir, Some(name), &making, false).map(|(attr, _)| Reply::Entry(attr))
+        let spec = NewInode { kind, asked, masked, rdev: 0, target: &[] };
+        self.make(dir, Some(name), &spec, false).map(|(attr, _)| Reply::Entry(attr))
     }
 
     pub(super) fn create(
@@ -166,7 +164,7 @@ impl Run<'_, '_, '_, '_> {
         self.may_open_found(ino, how)
     }
 
-    /// Makes a regular file, with a name or without, and opens it.
+    /// Creates a regular file, named or unnamed, and opens it.
     pub(super) fn make_open(
         &mut self,
         dir: Ino,
@@ -174,12 +172,12 @@ impl Run<'_, '_, '_, '_> {
         mode: NewMode,
     ) -> Result<Reply, Stop> {
         let (asked, masked) = (mode.permissions, mode.masked());
-        let making = Making { kind: FileKind::Regular, asked, masked, rdev: 0, target: &[] };
-        let (attr, handle) = self.make(dir, name, &making, true)?;
+        let spec = NewInode { kind: FileKind::Regular, asked, masked, rdev: 0, target: &[] };
+        let (attr, handle) = self.make(dir, name, &spec, true)?;
         Ok(Reply::Created(attr, handle.ok_or(OpError::TooManyOpen)?))
     }
 
-    /// The inode that the name to be created has already.
+    /// The inode that already has the name to be created, if any.
     fn created_before(
         &mut self,
         dir: Ino,
@@ -187,12 +185,11 @@ impl Run<'_, '_, '_, '_> {
         exclusive: bool,
     ) -> Result<Option<Ino>, Stop> {
         if let (true, Some(ino)) = (self.task.opened.is_some(), self.task.guess) {
-            // It may have been truncated already; whatever has the name by now, this is what was
-            // opened.
+            // The file may already be truncated, so keep it even if the name now refers to another.
             return Ok(Some(ino));
         }
         if self.task.guess.is_none() {
-            // The usual case is that there is none, and then these are the locks to create it with.
+            // Usually the name is free, so take the locks needed to create it.
             let Some(ino) = self.cx.inos.peek(dir, false) else {
                 let (_, found) = self.with_entry(dir, name, Mode::Read)?;
                 return self.existing(found.map(|(found, _)| found), exclusive);
@@ -219,8 +216,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Whether a name can be put into the directory, which has none like it; or something without
-    /// one be made there.
+    /// Checks that the name is free and that the caller may create an inode, named or not, here.
     fn check_new(&mut self, dir: Ino, parent: &Inode, name: Option<Name<'_>>) -> Result<(), Stop> {
         self.may(parent, SEARCH)?;
         if let Some(name) = name
@@ -235,7 +231,8 @@ impl Run<'_, '_, '_, '_> {
         self.may_in(dir, parent, WRITE | SEARCH)
     }
 
-    /// The number for a new inode. Whoever only would have failed otherwise isn't told here.
+    /// The number for a new inode. Lack of numbers is reported before any other error of the
+    /// request.
     pub(super) fn new_ino(&mut self, dir: Ino, kind: FileKind) -> Result<Ino, Stop> {
         match self.cx.inos.peek(dir, kind == FileKind::Directory) {
             Some(ino) => Ok(ino),
@@ -244,18 +241,18 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Makes an inode, with its first name if it gets one, looks it up, and opens it if asked to.
+    /// Creates an inode and its entry (if named), counts a lookup, and opens it if `open` is set.
     fn make(
         &mut self,
         dir: Ino,
         name: Option<Name<'_>>,
-        making: &Making<'_>,
+        spec: &NewInode<'_>,
         open: bool,
     ) -> Result<(Attr, Option<Handle>), Stop> {
-        let kind = making.kind;
+        let kind = spec.kind;
         let is_directory = kind == FileKind::Directory;
         let ino = self.new_ino(dir, kind)?;
-        // Each time that it has waited the number may be another, of another group.
+        // After each wait the number may be a different one, in another lock group.
         self.lock_only(&[(dir, Mode::Write), (ino, Mode::Write)])?;
         let parent = self.directory(dir)?;
         self.check_new(dir, &parent, name)?;
@@ -269,13 +266,13 @@ impl Run<'_, '_, '_, '_> {
         if self.may_have_acl(&parent) {
             acl = self.inherited_acl(dir, &parent, kind)?;
         }
-        let masked = acl.as_ref().map_or(making.masked, |acl| acl.allow(making.asked));
-        let (permissions, gid) = self.inherit(&parent, kind, making.asked, masked)?;
+        let masked = acl.as_ref().map_or(spec.masked, |acl| acl.allow(spec.asked));
+        let (permissions, gid) = self.inherit(&parent, kind, spec.asked, masked)?;
         let mut inode = Inode {
             permissions,
             gid,
-            rdev: making.rdev,
-            size: making.target.len() as u64,
+            rdev: spec.rdev,
+            size: spec.target.len() as u64,
             nlink: match name {
                 Some(_) if is_directory => 2,
                 Some(_) => 1,
@@ -298,7 +295,7 @@ impl Run<'_, '_, '_, '_> {
         }
         let inode = self.create_inode(ino, inode);
         for part in 0..symlink_parts(inode.size) {
-            let value = symlink_part(making.target, part);
+            let value = symlink_part(spec.target, part);
             self.fs.changes.create(Key::symlink(ino, part), value);
         }
         if let Some(name) = name {
@@ -319,7 +316,7 @@ impl Run<'_, '_, '_, '_> {
         Ok((attr(ino, &inode), handle))
     }
 
-    /// An inode as it is made, by this caller, now.
+    /// A new inode with the caller as owner and the current time.
     pub(super) fn blank(&self, kind: FileKind) -> Inode {
         let now = self.now;
         Inode {
@@ -348,7 +345,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Adds an entry to the changes, and to the directory's inode.
+    /// Adds the edits that create an entry, and updates `parent`.
     pub(super) fn add_entry(
         &mut self,
         dir: Ino,
@@ -369,7 +366,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Has an entry name what another does: adds that to the changes, and to the directory's inode.
+    /// Adds the edits that point entry `old` at the inode of `new`, and updates `parent`.
     pub(super) fn repoint_entry(
         &mut self,
         dir: Ino,
@@ -384,7 +381,7 @@ impl Run<'_, '_, '_, '_> {
         self.touch(parent);
     }
 
-    /// Takes an entry out: adds that to the changes, and to the directory's inode.
+    /// Adds the edits that remove an entry, and updates `parent`.
     pub(super) fn drop_entry(
         &mut self,
         dir: Ino,
@@ -404,8 +401,8 @@ impl Run<'_, '_, '_, '_> {
         inode.ctime = self.now;
     }
 
-    /// Takes a name from an inode, and a subdirectory from its parent; says whether it was the
-    /// last.
+    /// Decrements the link count of an inode, and of its parent if it is a directory. Returns
+    /// whether that was the last link.
     pub(super) fn drop_name(
         &mut self,
         parent: &mut Inode,
@@ -503,16 +500,16 @@ impl Run<'_, '_, '_, '_> {
             let mut value = value_room();
             let value = self.get(Key::symlink(ino, part), &mut value)?.ok_or(OpError::Io)?;
             let bytes = parse_symlink_part(value, part, inode.size)?;
-            let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
-            let room = lent.buf.get_mut(at..at + bytes.len()).ok_or(OpError::Range)?;
+            let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
+            let room = buffer.buf.get_mut(at..at + bytes.len()).ok_or(OpError::Range)?;
             room.copy_from_slice(bytes);
             at += bytes.len();
-            lent.len = at;
+            buffer.len = at;
         }
         Ok(Reply::Bytes)
     }
 
-    /// Opens a file, and truncates it if asked for.
+    /// Opens a file, and truncates it if requested.
     pub(super) fn open(&mut self, ino: Ino, how: OpenHow) -> Result<Handle, Stop> {
         if self.task.resized {
             return self.finish_open(ino);
@@ -536,11 +533,11 @@ impl Run<'_, '_, '_, '_> {
         }
         self.may(&inode, open_mask(how))?;
         let size = if how.truncate { 0 } else { inode.size };
-        self.task.seen = Some(Seen { size, ..(&inode).into() });
+        self.task.file_state = Some(Seen { size, ..(&inode).into() });
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {
-                // Open first, so that the file can't go while it is truncated in several steps.
+                // Open first, so that the file cannot be deleted during a multi-step truncation.
                 self.file(ino)?;
                 self.task.opened = Some(self.fs.table.open(ino, self.caller.uid)?);
             }
@@ -568,8 +565,8 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Opened(handle))
     }
 
-    /// Lists entries. What comes before the first that would have to be waited for is an answer
-    /// too.
+    /// Lists entries. If an entry needs a wait, replies with the entries before it, if there are
+    /// any.
     pub(super) fn readdir(
         &mut self,
         dir: Ino,
@@ -578,8 +575,8 @@ impl Run<'_, '_, '_, '_> {
         plus: bool,
     ) -> Result<Reply, Stop> {
         self.check_handle(dir, handle)?;
-        let lent = self.lent.take().ok_or(OpError::Invalid)?;
-        lent.len = 0;
+        let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+        buffer.len = 0;
         self.lock_guessed(dir, Mode::Read)?;
         let inode = self.directory(dir)?;
         if inode.nlink == 0 {
@@ -588,7 +585,7 @@ impl Run<'_, '_, '_, '_> {
         if from == 0 {
             self.fs.table.begin_list(handle, inode.next_readdir_pos);
         }
-        let mut writer = EntryWriter::new(lent.buf);
+        let mut writer = EntryWriter::new(buffer.buf);
         let mut pos = from;
         let result = loop {
             match self.list(dir, handle, pos, plus, &mut writer) {
@@ -598,11 +595,11 @@ impl Run<'_, '_, '_, '_> {
                 Err(stop) => break Err(stop),
             }
         };
-        lent.len = writer.len();
+        buffer.len = writer.len();
         result
     }
 
-    /// Lists one entry; gives the position behind it, or none if there is no other, or no room.
+    /// Lists one entry. Returns the next position, or `None` at the end or if the buffer is full.
     fn list(
         &mut self,
         dir: Ino,
@@ -634,7 +631,7 @@ impl Run<'_, '_, '_, '_> {
             self.fs.table.look_up(ino)?;
         }
         let pushed = writer.push(&ListEntry { ino, kind, next, name, attr });
-        debug_assert!(pushed, "it fits");
+        debug_assert!(pushed, "`fits` was checked");
         Ok(Some(next))
     }
 

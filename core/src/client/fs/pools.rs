@@ -1,22 +1,19 @@
-//! What a mount has been lent to make files of: numbers for new inodes, and blocks for file data.
+//! A client's allocation pools: inode numbers and data blocks on loan from the leader.
 //!
 //! # Invariants
 //!
-//! * A number is given out once. Each directory draws from a lock group of its own, and a new
-//!   directory is the first of a group whose other numbers are for what is made in it: so mounts
-//!   that work in sibling directories never meet.
-//! * What is taken, and what is freed, is noted in the same run of a task in which the items change
-//!   that say so. Between two runs, items and notes agree: a snapshot of the one is cut together
-//!   with the other.
-//! * What was freed never comes back from here: it is the server's when it is told, and may be lent
-//!   again when that is durable. Only blocks that have held nothing, and that no transaction and
-//!   no entry of the journal has named yet, can be taken again.
-//! * Whoever finds nothing is told that there is none only by the answer to a request that was made
-//!   after that: see [`need`].
-//! * Nothing is taken or freed that a transaction could not name any more beside what the one in
-//!   flight names, which may fail, so that the next has to name both.
-//!
-//! What this module deliberately doesn't know: when more is asked for, and how.
+//! * Each inode number is allocated once. Each directory allocates from its own lock group, and a
+//!   new directory starts a group whose other numbers go to its children. So clients that work in
+//!   sibling directories do not contend.
+//! * Allocations and frees are recorded in the same attempt that changes the items. Between
+//!   attempts the items and the records agree, and a transaction snapshots both together.
+//! * Freed blocks never return to the pool. They go to the leader, which may lend them again once
+//!   the free is durable. Only blocks that never held data, and that no transaction or journal
+//!   entry has listed yet, can be reused directly.
+//! * A task that finds a pool empty fails only on the refusal of a loan request made after that:
+//!   see [`need`].
+//! * Nothing is allocated or freed unless it fits in one transaction together with the extents of
+//!   the transaction in flight: if that one fails, the next must list both.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
@@ -30,28 +27,28 @@ use need::{Need, Since};
 pub mod admission;
 pub mod need;
 
-/// Extents of blocks that a transaction and the next one can name together as used.
+/// Maximum number of used block extents in the open and the in-flight transaction together.
 pub const USES_MAX: usize = USED_MAX - INO_USES_MAX;
-/// Extents of inode numbers that they can. Each lock group gives its numbers out in a row, so these
-/// are hardly more than there are groups, however many files are made.
+/// The same limit for inode number extents. Each lock group allocates consecutively, so there are
+/// about as many extents as groups, however many files are created.
 pub const INO_USES_MAX: usize = 72;
-/// With as many the open transaction should be closed.
+/// The number of such extents at which the open transaction should be closed.
 const INO_USES_LONG: usize = INO_USES_MAX - 4;
 
-/// Most runs of blocks that one change frees.
+/// Maximum number of extents that one change frees.
 pub const FREED_PER_CHANGE: usize = 20;
 
-/// Longest extent that is kept as one: a message can't say more.
+/// Maximum length of an extent, limited by the wire format.
 pub(in crate::client) const LONGEST: u64 = u32::MAX as u64;
 
-/// What transactions name of blocks: the open one, and how much the one in flight does.
+/// The block extents that the open transaction lists, and counts for the one in flight.
 pub struct Named<'m> {
     open: CarvedExtents<'m>,
-    /// What of that an entry of the journal names.
+    /// The part of `open` that a journal entry lists.
     logged: CarvedExtents<'m>,
-    /// Extents that the transaction in flight names.
+    /// Number of extents in the transaction in flight.
     in_flight: usize,
-    /// Blocks that it names, and blocks that all durable transactions have named.
+    /// Blocks in the transaction in flight, and in all durable transactions.
     in_flight_blocks: u64,
     durable_blocks: u64,
     max: usize,
@@ -70,19 +67,19 @@ impl<'m> Named<'m> {
         })
     }
 
-    /// Extents that can be noted.
+    /// Number of extents that can still be added.
     fn room(&self) -> usize {
         self.max.saturating_sub(self.in_flight + self.open.len())
     }
 
-    /// What is taken or freed again has been noted before: only broken items can say so, and what
-    /// they say then is not told.
+    /// Records an extent. A duplicate can only come from corrupt items, and is not reported to the
+    /// leader.
     fn note(&mut self, extent: Extent) {
         let _ = self.open.add(extent);
     }
 
-    /// Strikes out an extent, if the open transaction names it as a whole, no entry any of it, and
-    /// there is room for the two parts that may be left of what it was in. Says whether it did.
+    /// Removes an extent if the open transaction lists all of it, no journal entry lists any of it,
+    /// and there is room to split the extent that contains it. Returns whether it was removed.
     fn strike(&mut self, extent: Extent) -> bool {
         let meets =
             |other: &Extent| other.contains(extent.start()) || extent.contains(other.start());
@@ -91,80 +88,80 @@ impl<'m> Named<'m> {
             && self.open.remove(extent).is_ok()
     }
 
-    /// An entry of the journal names what the open transaction does.
+    /// Records that a journal entry lists the open transaction's extents.
     pub fn log(&mut self) {
         if !is_active(Mutant::LoggedBlocksGivenBack) {
             self.logged.copy_from(&self.open);
         }
     }
 
-    /// What the open transaction names.
+    /// The extents of the open transaction.
     #[must_use]
     pub fn extents(&self) -> &[Extent] {
         self.open.extents()
     }
 
-    /// The open transaction goes on its way, and the next begins with nothing.
+    /// Moves the open transaction to in flight, and starts an empty one.
     pub fn cut(&mut self) {
         (self.in_flight, self.in_flight_blocks) = (self.open.len(), self.open.count());
         self.logged.clear();
         self.open.clear();
     }
 
-    /// The transaction on its way is durable.
+    /// Records that the transaction in flight is durable.
     pub fn on_durable(&mut self) {
         self.in_flight = 0;
         self.durable_blocks += core::mem::take(&mut self.in_flight_blocks);
     }
 
-    /// It has failed: what it named, which is this, the open one names too.
+    /// Adds the `extents` of the failed in-flight transaction back to the open one.
     pub fn restore(&mut self, extents: impl Iterator<Item = Extent>) {
         (self.in_flight, self.in_flight_blocks) = (0, 0);
         extents.for_each(|extent| self.note(extent));
     }
 
-    /// Whether no transaction that is still to become durable names any.
+    /// Whether neither the open nor the in-flight transaction lists any extent.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         self.open.is_empty() && self.in_flight == 0
     }
 
-    /// How many the open transaction names.
+    /// Number of blocks in the open transaction.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.open.count()
     }
 
-    /// Blocks that the transaction in flight names.
+    /// Number of blocks in the transaction in flight.
     #[must_use]
     pub fn in_flight_blocks(&self) -> u64 {
         self.in_flight_blocks
     }
 
-    /// Blocks that all durable transactions have named.
+    /// Number of blocks in all durable transactions.
     #[must_use]
     pub fn durable_blocks(&self) -> u64 {
         self.durable_blocks
     }
 
-    /// Blocks named since the mount started.
+    /// Number of blocks listed since the mount started.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.durable_blocks + self.in_flight_blocks + self.count()
     }
 
-    /// Whether the open transaction names so much that it should be closed.
+    /// Whether the open transaction lists so many extents that it should be closed.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.open.len() >= self.max / 2
     }
 }
 
-/// What transactions name of inode numbers.
+/// The inode numbers that transactions list as used.
 pub struct NamedInos<'m> {
-    /// What the open one names.
+    /// Those of the open transaction.
     open: CarvedExtents<'m>,
-    /// What it and the one in flight do.
+    /// Those of the open and the in-flight transaction.
     both: CarvedExtents<'m>,
 }
 
@@ -174,7 +171,7 @@ impl<'m> NamedInos<'m> {
         Ok(NamedInos { open: carve()?, both: carve()? })
     }
 
-    /// Whether this number can be noted: there is room, or it follows others in both.
+    /// Whether this number can be recorded: there is room, or it extends an extent in both lists.
     fn has_room_for(&self, number: u64) -> bool {
         let follows = |named: &CarvedExtents<'_>| {
             named.extents().iter().any(|extent| extent.end() == BlockNo(number))
@@ -183,7 +180,7 @@ impl<'m> NamedInos<'m> {
         room > 0 || (follows(&self.open) && follows(&self.both))
     }
 
-    /// A number that was noted before is one that the server has lent twice: it isn't told again.
+    /// Records a number. A duplicate means that the leader lent it twice; it is not reported again.
     fn note(&mut self, number: u64) {
         let one = Extent::new(BlockNo(number), 1);
         if self.both.add(one).is_ok() {
@@ -191,38 +188,38 @@ impl<'m> NamedInos<'m> {
         }
     }
 
-    /// What the open transaction names.
+    /// The extents of the open transaction.
     #[must_use]
     pub fn extents(&self) -> &[Extent] {
         self.open.extents()
     }
 
-    /// The open transaction goes on its way, and the next begins with nothing.
+    /// Moves the open transaction to in flight, and starts an empty one.
     pub fn cut(&mut self) {
         self.open.clear();
     }
 
-    /// The transaction on its way is durable.
+    /// Records that the transaction in flight is durable.
     pub fn on_durable(&mut self) {
         self.both.copy_from(&self.open);
     }
 
-    /// It has failed: what it named, the open one names too.
+    /// Adds the numbers of the failed in-flight transaction back to the open one.
     pub fn restore(&mut self) {
         self.open.copy_from(&self.both);
     }
 
-    /// Whether the open transaction names so much that it should be closed.
+    /// Whether the open transaction lists so many extents that it should be closed.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.open.len() >= INO_USES_LONG
     }
 }
 
-/// Numbers from `next` to the one before `end`.
+/// The free inode numbers `next..end` of one lock group.
 #[derive(Debug, Clone, Copy)]
 struct Group {
-    /// The directory whose inodes they are for; 0 for none yet.
+    /// The directory that allocates from the group; 0 if unassigned.
     dir: Ino,
     next: u64,
     end: u64,
@@ -235,21 +232,21 @@ impl Group {
     }
 }
 
-/// Numbers for new inodes.
+/// The pool of inode numbers.
 pub struct Inos<'m> {
     groups: &'m mut [Group],
-    /// See [`spare`](Self::spare), which each step of a mount asks.
+    /// Cached result of [`spare`](Self::spare), which the mount calls in every step.
     spare: usize,
     clock: u64,
-    /// Numbers given out.
+    /// Allocated numbers.
     pub used: NamedInos<'m>,
-    /// Who waits for one, and for which answer.
+    /// Tasks that wait for a number.
     pub need: Need,
     is_closed: bool,
 }
 
 impl<'m> Inos<'m> {
-    /// Carves a pool of up to so many lock groups, empty.
+    /// Allocates an empty pool for up to `groups` lock groups.
     pub fn carve(arena: &mut Arena<'m>, groups: u32) -> Result<Inos<'m>, ArenaFull> {
         let empty = Group { dir: Ino(0), next: 0, end: 0, used: 0 };
         Ok(Inos {
@@ -262,7 +259,7 @@ impl<'m> Inos<'m> {
         })
     }
 
-    /// Adds the numbers from `first` on, all of one lock group. Says whether there was room.
+    /// Adds `count` numbers of one lock group, from `first` on. Returns whether there was room.
     pub fn lend(&mut self, first: Ino, count: u64) -> bool {
         self.need.on_lent();
         let Some(group) = self.groups.iter_mut().find(|group| group.is_empty()) else {
@@ -273,51 +270,51 @@ impl<'m> Inos<'m> {
         true
     }
 
-    /// How many lock groups of numbers nobody uses yet.
+    /// Number of lock groups that are not assigned to a directory.
     #[must_use]
     pub fn spare(&self) -> usize {
         self.spare
     }
 
-    /// How many more lock groups there is room for.
+    /// Number of lock groups that can still be added.
     #[must_use]
     pub fn room(&self) -> usize {
         self.groups.iter().filter(|group| group.is_empty()).count()
     }
 
-    /// Whether some of the numbers from `first` to the one before `end` are here.
+    /// Whether the pool has any number in `first..end`.
     #[must_use]
     pub fn has_some_of(&self, first: u64, end: u64) -> bool {
         let mut full = self.groups.iter().filter(|group| !group.is_empty());
         full.any(|group| group.next < end && first < group.end)
     }
 
-    /// Numbers that can be given out.
+    /// Number of free inode numbers.
     #[must_use]
     pub fn available(&self) -> u64 {
         self.groups.iter().map(|group| group.end - group.next).sum()
     }
 
-    /// Nothing can be taken from now on.
+    /// Makes all further allocations fail.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
 
-    /// Somebody needs one and can't have it now: says whether there is none for it.
+    /// Registers a task that cannot get a number now. Returns whether it must fail.
     pub(in crate::client) fn want(&mut self, since: &mut Since) -> bool {
         let lacks = self.available() == 0;
         self.is_closed || (lacks && self.need.want(since, false))
     }
 
-    /// The number that an inode made next in this directory gets.
+    /// The number that the next inode created in this directory gets.
     pub(in crate::client) fn peek(&self, dir: Ino, directory: bool) -> Option<Ino> {
         let next = self.groups[self.find(dir, directory)?].next;
         (!self.is_closed && self.used.has_room_for(next)).then_some(Ino(next))
     }
 
-    /// Gives out the number that was peeked at.
+    /// Allocates the number that `peek` returned.
     pub(in crate::client) fn take(&mut self, dir: Ino, directory: bool) {
-        let at = self.find(dir, directory).expect("it was peeked at");
+        let at = self.find(dir, directory).expect("`peek` succeeded");
         self.clock += 1;
         let group = &mut self.groups[at];
         let is_spare = group.dir == Ino(0);
@@ -328,7 +325,7 @@ impl<'m> Inos<'m> {
         group.used = self.clock;
     }
 
-    /// The directory's own group; else one that is nobody's; else the one used longest ago.
+    /// Picks the directory's own group, else an unassigned one, else the least recently used.
     fn find(&self, dir: Ino, directory: bool) -> Option<usize> {
         let rank = |group: &Group| match group.dir {
             Ino(0) => (0, group.next),
@@ -340,26 +337,26 @@ impl<'m> Inos<'m> {
     }
 }
 
-/// Blocks for file data, and those that were freed.
+/// The pool of data blocks, and the blocks used and freed by transactions.
 pub struct Blocks<'m> {
     free: CarvedExtents<'m>,
-    /// Blocks taken.
+    /// Allocated blocks.
     pub used: Named<'m>,
-    /// Blocks freed.
+    /// Freed blocks.
     pub freed: Named<'m>,
-    /// Who waits for some, and for which answer.
+    /// Tasks that wait for blocks.
     pub need: Need,
     /// Which changes may use the blocks for runs.
     pub runs: Admission,
-    /// Some that had been taken are here again.
+    /// Allocated blocks have been returned to the pool.
     is_returned: bool,
     is_closed: bool,
 }
 
 impl<'m> Blocks<'m> {
-    /// Carves lists of up to so many extents to take from, and of up to so many freed in one
-    /// transaction and the next: at least [`FREED_PER_CHANGE`], at most as
-    /// many as a message can name.
+    /// Allocates a pool of up to `free` extents. `freed` limits the extents freed by the open and
+    /// the in-flight transaction together: at least [`FREED_PER_CHANGE`], at most what fits in a
+    /// message.
     pub fn carve(arena: &mut Arena<'m>, free: u32, freed: u32) -> Result<Blocks<'m>, ArenaFull> {
         let freed = freed as usize;
         assert!((FREED_PER_CHANGE..=FREED_MAX).contains(&freed));
@@ -374,7 +371,7 @@ impl<'m> Blocks<'m> {
         })
     }
 
-    /// Adds blocks, if there is room and they are not in yet. Says whether they were added.
+    /// Adds blocks, unless the pool is full or already has them. Returns whether they were added.
     pub fn lend(&mut self, run: Extent) -> bool {
         if run.len() > LONGEST {
             return false;
@@ -383,37 +380,37 @@ impl<'m> Blocks<'m> {
         self.free.add(run).is_ok()
     }
 
-    /// Somebody needs some and can't have them now: says whether there are none for it. `holds`: it
-    /// gives back what it has when it hears that.
+    /// Registers a task that cannot get blocks now. Returns whether it must fail. `holds` means
+    /// that the task frees its blocks if it fails.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
         let lacks = self.free.is_empty();
         self.is_closed || (lacks && self.need.want(since, holds))
     }
 
-    /// Whether, since this was last asked, some have come back that had been taken.
+    /// Whether allocated blocks have been returned to the pool since the last call.
     pub fn poll_returned(&mut self) -> bool {
         core::mem::take(&mut self.is_returned)
     }
 
-    /// Nothing can be taken from now on.
+    /// Makes all further allocations fail.
     pub fn close(&mut self) {
         self.is_closed = true;
         self.runs.close();
     }
 
-    /// Blocks that can be taken.
+    /// Number of free blocks in the pool.
     #[must_use]
     pub fn available(&self) -> u64 {
         self.free.count()
     }
 
-    /// Extents that there is room for.
+    /// Number of extents that can still be added.
     #[must_use]
     pub fn room(&self) -> usize {
         self.free.room()
     }
 
-    /// Takes up to `wanted` of the highest blocks out, to be given back: those that would be used
+    /// Removes up to `wanted` blocks to return to the leader: the highest, which would be used
     /// last.
     pub fn give_back(&mut self, wanted: u64) -> Option<Extent> {
         let last = self.free.extents().last()?;
@@ -422,25 +419,25 @@ impl<'m> Blocks<'m> {
         Some(given)
     }
 
-    /// Whether so many extents can be freed.
+    /// Whether this many more extents can be freed.
     pub(in crate::client) fn has_room(&self, extents: usize) -> bool {
         self.freed.room() >= extents
     }
 
-    /// What is taken next by one who wants so many.
+    /// The extent that an allocation of up to `wanted` blocks would get.
     pub(in crate::client) fn peek(&self, wanted: u64) -> Option<Extent> {
         let can = !self.is_closed && self.used.room() > 0;
         self.free.extents().first().filter(|_| can).map(|first| first.split(wanted).0)
     }
 
-    /// Takes the run that was peeked at.
+    /// Allocates the extent that `peek` returned.
     pub(in crate::client) fn take(&mut self, taken: Extent) {
-        self.free.remove(taken).expect("it was peeked at");
+        self.free.remove(taken).expect("`peek` succeeded");
         self.used.note(taken);
     }
 
-    /// Takes a run back that has held nothing: it can be taken again at once if no transaction has
-    /// named it yet, else it is freed, for which there is room.
+    /// Takes back an extent that never held data. It returns to the pool if no transaction has
+    /// listed it yet, and is freed otherwise. The caller has checked `has_room`.
     pub(in crate::client) fn put_back(&mut self, run: Extent) {
         if self.free.room() > 0 && self.used.strike(run) {
             self.is_returned |= self.free.add(run).is_ok();
@@ -449,8 +446,8 @@ impl<'m> Blocks<'m> {
         }
     }
 
-    /// Frees a run, for which there is room. Of one too long for that, in a message's numbers, the
-    /// end is not told.
+    /// Frees an extent; the caller has checked `has_room`. An extent longer than `LONGEST` is
+    /// split, and parts that do not fit in the list are not reported.
     pub(in crate::client) fn free(&mut self, run: Extent) {
         let mut left = run;
         while !left.is_empty() {
@@ -480,10 +477,10 @@ mod tests {
         Some(ino)
     }
 
-    /// Two mounts never meet in what they make in two directories: each draws from lock groups of
-    /// its own, however their calls mix.
+    /// Each directory allocates from its own lock group, however the calls interleave, so clients
+    /// in different directories do not contend.
     #[test]
-    fn directories_draw_from_groups_of_their_own() {
+    fn each_directory_allocates_from_its_own_group() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let mut inos = Inos::carve(&mut arena, 8).unwrap();
         for lent in 5..11 {
@@ -493,40 +490,43 @@ mod tests {
         let groups = |inos: &mut Inos<'_>, dir| {
             let made: std::vec::Vec<Ino> =
                 (0..100).map(|_| make(inos, dir, false).unwrap()).collect();
-            assert!(made.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0), "in a row");
+            assert!(
+                made.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0),
+                "numbers are consecutive"
+            );
             (group(made[0]), group(made[99]))
         };
         let of_a = groups(&mut inos, a);
         let of_b = groups(&mut inos, b);
         assert_eq!((of_a.0, of_b.0), (of_a.1, of_b.1));
         assert_ne!(of_a.0, of_b.0);
-        // A directory made in one of them begins a group, from which what is in it is numbered.
+        // A new subdirectory starts a group, from which its children are numbered.
         let sub = make(&mut inos, a, true).unwrap();
         assert!(group(sub) != of_a.0 && group(sub) != of_b.0);
         assert_eq!(make(&mut inos, sub, false), Some(Ino(sub.0 + 1)));
         assert_eq!(groups(&mut inos, a).0, of_a.0);
     }
 
-    /// No number is given out twice, and the last of a group is followed by another group's first.
+    /// No number is allocated twice, and allocation continues in the next group when one runs out.
     #[test]
-    fn each_number_is_given_out_once() {
+    fn each_inode_number_is_allocated_once() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let mut inos = Inos::carve(&mut arena, 2).unwrap();
         assert!(inos.lend(Ino(GROUP), 3) && inos.lend(Ino(2 * GROUP), 2));
-        assert!(!inos.lend(Ino(9 * GROUP), 1), "there is no room");
+        assert!(!inos.lend(Ino(9 * GROUP), 1), "the pool is full");
         let made: std::vec::Vec<Ino> =
             core::iter::from_fn(|| make(&mut inos, Ino(1), false)).collect();
         let numbers = [GROUP, GROUP + 1, GROUP + 2, 2 * GROUP, 2 * GROUP + 1];
         assert_eq!(made, numbers.map(Ino));
     }
-    /// What transactions name does not grow with the number of files, and a failed one costs no
-    /// room: directories in turn, each with a group of its own.
+    /// With files created round-robin in directories that each have a group, the extent list does
+    /// not grow with the number of files, nor after a failed transaction.
     #[test]
-    fn files_of_all_directories_in_turn_fit_a_transaction() {
+    fn round_robin_creates_fit_one_transaction() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let dirs = INO_USES_MAX as u64 - 12;
         let mut inos = Inos::carve(&mut arena, dirs as u32).unwrap();
-        // None beside another: what is used of two would be one extent.
+        // The groups are not adjacent, so that their extents cannot merge.
         for dir in 1..=dirs {
             assert!(inos.lend(Ino(2 * dir * GROUP), GROUP));
         }
@@ -536,7 +536,7 @@ mod tests {
         (0..400).for_each(|_| round(&mut inos));
         assert_eq!(inos.used.extents().len() as u64, dirs);
         assert!(!inos.used.is_long());
-        // The next one goes on where that in flight ended; that fails, and both are one again.
+        // The open transaction continues the in-flight one. When that fails, the extents merge.
         inos.used.cut();
         (0..400).for_each(|_| round(&mut inos));
         inos.used.restore();
@@ -549,9 +549,10 @@ mod tests {
         assert!(inos.used.extents().iter().all(|extent| extent.len() == 1));
     }
 
-    /// What is put back is taken next and never named, unless a transaction names it already.
+    /// Returned blocks are allocated next and never listed, unless a transaction already lists
+    /// them.
     #[test]
-    fn blocks_put_back_are_taken_again_until_a_transaction_names_them() {
+    fn returned_blocks_are_reused_until_a_transaction_lists_them() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let mut blocks = Blocks::carve(&mut arena, 8, 32).unwrap();
         let run = |first, len| Extent::new(BlockNo(first), len);
@@ -567,9 +568,9 @@ mod tests {
         assert_eq!((blocks.freed.extents(), blocks.available()), (&[run(125, 5)][..], 20));
     }
 
-    /// When no more extents can be named, numbers that follow others still can.
+    /// When the extent list is full, numbers that extend an extent can still be allocated.
     #[test]
-    fn a_full_list_takes_what_follows() {
+    fn full_extent_list_accepts_consecutive_numbers() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let groups = INO_USES_MAX as u64 + 1;
         let mut inos = Inos::carve(&mut arena, groups as u32).unwrap();
@@ -580,7 +581,7 @@ mod tests {
             (1..=groups).map(|dir| make(&mut inos, Ino(dir), false)).collect();
         assert!(made[..INO_USES_MAX].iter().all(Option::is_some) && made[INO_USES_MAX].is_none());
         assert!(inos.used.is_long() && make(&mut inos, Ino(1), false).is_some());
-        // They wait until what is in flight is durable.
+        // Allocation waits until the transaction in flight is durable.
         inos.used.cut();
         assert_eq!(make(&mut inos, Ino(1), false), None);
         inos.used.on_durable();

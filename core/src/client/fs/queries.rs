@@ -1,10 +1,8 @@
-//! What is asked about an inode by its number.
+//! Queries by inode number: path and extended stat.
 //!
-//! A path is found from its end: each inode says where the entries are that name it, and what these
-//! are called. One inode is looked at at a time. So the directories of a path may be renamed
-//! meanwhile, and it is then made of what each was called when it was looked at.
-//!
-//! What this module deliberately doesn't know: which inodes changed, which no lock is needed for.
+//! A path is built from its last component upwards, by following back references. Inodes are read
+//! one at a time, so concurrent renames can yield a path in which each component has the name that
+//! it had when it was read.
 
 use super::read::value_room;
 use super::{ROOT, Run, Stop};
@@ -19,7 +17,7 @@ use zerocopy::IntoBytes;
 impl Run<'_, '_, '_, '_> {
     pub(super) fn query(&mut self, query: &Query) -> Result<Reply, Stop> {
         match query {
-            // The mount answers it.
+            // The mount handles feed walks, which need no lock.
             Query::Walk { .. } => Err(OpError::NotSupported.into()),
             Query::Path { ino, from } => self.path(*ino, *from),
             Query::Stat { ino } => self.stat(*ino),
@@ -36,13 +34,13 @@ impl Run<'_, '_, '_, '_> {
             online_blocks: inode.online_blocks.into(),
             offline_blocks: inode.offline_blocks.into(),
         };
-        let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
-        record.write_to_prefix(lent.buf).map_err(|_| OpError::Range)?;
-        lent.len = size_of::<StatRecord>();
+        let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
+        record.write_to_prefix(buffer.buf).map_err(|_| OpError::Range)?;
+        buffer.len = size_of::<StatRecord>();
         Ok(Reply::Bytes)
     }
 
-    /// Writes names until the root is reached. The task knows how far it has come.
+    /// Prepends names until the root is reached. The task stores the progress.
     fn path(&mut self, ino: Ino, from: Link) -> Result<Reply, Stop> {
         if self.caller.uid != 0 {
             return Err(OpError::NotPermitted.into());
@@ -51,8 +49,8 @@ impl Run<'_, '_, '_, '_> {
             let used = self.task.progress as usize;
             let below = self.task.guess.unwrap_or(ino);
             if below == ROOT && used > 0 {
-                let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
-                lent.len = PathWriter::new(lent.buf).finish(used);
+                let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
+                buffer.len = PathWriter::new(buffer.buf).finish(used);
                 return Ok(Reply::Bytes);
             }
             self.lock_inodes(&[(below, Mode::Read)])?;
@@ -62,16 +60,15 @@ impl Run<'_, '_, '_, '_> {
             let item =
                 self.next(first, Key::backref(below, Ino(u64::MAX), u64::MAX), &mut value)?;
             let Some(item) = item else {
-                // What is named by nothing is not found; a directory that held something was
-                // removed since.
+                // Either the inode has no link, or an ancestor was removed meanwhile.
                 return Err(if used == 0 { OpError::NotFound } else { OpError::Again }.into());
             };
             let ItemKey::Backref { ino: _, dir, pos } = item.key else {
                 return Err(OpError::Io.into());
             };
             let name = Dirent::parse(item.value)?.name;
-            let lent = self.lent.as_mut().ok_or(OpError::Invalid)?;
-            let mut writer = PathWriter::new(lent.buf);
+            let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
+            let mut writer = PathWriter::new(buffer.buf);
             if used == 0 && !writer.link(Link { dir, pos }) {
                 return Err(OpError::Range.into());
             }

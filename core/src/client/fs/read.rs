@@ -1,6 +1,5 @@
-//! Reading single items: inodes, entries, links back.
-//!
-//! What this module deliberately doesn't know: locks; whoever calls holds them.
+//! Reads of single items: inodes, directory entries, back references and extents. The caller holds
+//! the locks.
 
 use super::{Context, ROOT, Run, Stop, Wait};
 use crate::client::items;
@@ -35,7 +34,7 @@ impl From<&Dirent<'_>> for Found {
     }
 }
 
-/// Where a value is copied to. It is the caller's: most values fill little of it.
+/// A buffer for a value. The caller owns it, to avoid moving a mostly unused array.
 pub(super) fn value_room() -> ValueBuf {
     [0; VALUE_BYTES_MAX]
 }
@@ -46,7 +45,7 @@ pub(super) struct Copied<'b> {
     pub(super) value: &'b [u8],
 }
 
-/// What an inode's attributes are.
+/// The attributes of an inode.
 pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
     let blocks = inode.online_blocks + inode.offline_blocks + u64::from(inode.unwritten_blocks);
     Attr {
@@ -88,7 +87,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// The first item from one key to another.
+    /// The first item in `first..=last`.
     pub(super) fn next<'b>(
         &mut self,
         first: Key,
@@ -116,7 +115,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// The inode, unless it has gone: no name, and not in use here.
+    /// The inode. Fails with `Stale` if it is deleted, or unlinked and not in use here.
     pub(super) fn inode(&mut self, ino: Ino) -> Result<Inode, Stop> {
         let inode = self.find_inode(ino)?;
         let inode = inode.filter(|inode| inode.nlink > 0 || self.fs.table.uses(ino));
@@ -147,7 +146,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// The entry of this name. Names with one hash stand side by side.
+    /// The entry with this name. Entries whose names have the same hash are adjacent.
     pub(super) fn entry(&mut self, dir: Ino, name: Name<'_>) -> Result<Option<Found>, Stop> {
         let hash = name_hash(&self.fs.secret, name.bytes());
         let mut first = Key::dirent(dir, hash, 0);
@@ -179,7 +178,8 @@ impl Run<'_, '_, '_, '_> {
         self.next(Key::readdir(dir, pos), Key::readdir(dir, end - 1), room)
     }
 
-    /// The directory that a directory is in; none if it has been removed. The root is in itself.
+    /// The parent of a directory, or `None` if the directory is removed. The root is its own
+    /// parent.
     pub(super) fn parent(&mut self, dir: Ino) -> Result<Option<Ino>, Stop> {
         if dir == ROOT {
             return Ok(Some(ROOT));
@@ -223,7 +223,8 @@ impl Run<'_, '_, '_, '_> {
     }
 }
 
-/// Fills in what was missed, or stops for it: `left` says how many times more it is to be tried.
+/// Fills a cache miss at once, or ends the attempt to wait for it. `left` is the remaining number
+/// of immediate fills.
 pub(super) fn fill(
     cx: &mut Context<'_, '_>,
     left: &mut u32,
@@ -245,11 +246,11 @@ pub(super) fn fill(
     }
 }
 
-/// What of a gap is under the lock of the key that was missed.
+/// The part of a miss's gap that the missed key's lock covers.
 fn range_of(miss: &items::Miss) -> items::Range {
     let key = KeyBytes::read_from_bytes(&miss.at).map(Key::from);
     let name = key.ok().and_then(|key| LockName::covering(&key));
-    let name = name.expect("only what is locked is asked for");
+    let name = name.expect("a lock covers every key that is read");
     let lock = name.range();
     items::Range {
         first: miss.gap.first.max(key_bytes(&lock.first())),

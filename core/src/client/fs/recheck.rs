@@ -16,7 +16,7 @@
 //! * What the core cannot decide fails with [`OpError::Stale`], on which Linux repeats the call
 //!   once with fresh lookups.
 //!
-//! # What the kernel is known to have checked
+//! # Proofs that the kernel's check is current
 //!
 //! The kernel holds a directory's inode lock from its check until the reply. So when one request
 //! that changes the directory ends, the check for the next has not begun. There are two proofs:
@@ -198,7 +198,8 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Records an entry of a request that ends with this result. The lookups of an unidentified
-    /// thread cannot be told from others, but every later call in the directory comes after this.
+    /// thread cannot be distinguished from others, but every later call in the directory comes
+    /// after this.
     pub(super) fn note_refusal(&mut self, result: Result<(), Stop>, entry: Entry<'_>) {
         if self.caller.pid == 0 && result == Err(OpError::Stale.into()) {
             self.fs.evidence.add(self.sighting(entry));

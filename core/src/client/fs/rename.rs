@@ -1,11 +1,9 @@
-//! Moving an entry.
+//! Rename.
 //!
-//! A directory mustn't be moved below itself. Who moves one to another directory holds the rename
-//! lock, under which no directory gets another parent, and walks up from both directories, with one
-//! inode's lock at a time; only then come the locks of what is changed, in their order, and the
-//! names are looked at again.
-//!
-//! What this module deliberately doesn't know: anything but names.
+//! A directory must not be moved below itself. A task that moves a directory to another parent
+//! takes the rename lock, which keeps every directory's parent fixed, and walks up from both
+//! directories, locking one inode at a time. Only then does it lock the inodes that it changes, in
+//! rank order, and look up the names again.
 
 use super::access::{Entry, SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
@@ -17,13 +15,13 @@ use crate::format::item::{FileKind, Inode, LINKS_MAX, Name};
 use crate::format::key::Key;
 use crate::lock::{LockName, Mode};
 
-/// What the mount excludes renames from: no inode.
+/// The pseudo-inode that renames claim to exclude each other.
 const RENAMES: Ino = Ino(0);
 
-/// What a whiteout is.
+/// The file type of a whiteout.
 const WHITEOUT: FileKind = FileKind::CharDevice;
 
-/// What is asked for.
+/// The arguments of a rename.
 pub(super) struct Names<'n> {
     pub(super) dir: Ino,
     pub(super) name: Name<'n>,
@@ -32,18 +30,18 @@ pub(super) struct Names<'n> {
     pub(super) mode: RenameMode,
 }
 
-/// What was found under all the locks.
-struct Seen {
+/// The inodes of a rename, read under all its locks.
+struct Locked {
     source: Inode,
-    /// The same as `source` if there is one directory.
+    /// Equal to `source` if the rename stays in one directory.
     target: Inode,
     moved: (Found, Inode),
     replaced: Option<(Found, Inode)>,
-    /// The number of the whiteout that is to be left.
+    /// The inode number of the whiteout to create.
     whiteout: Option<Ino>,
 }
 
-impl Seen {
+impl Locked {
     /// The entry that is moved, and the one that it replaces.
     fn entries<'s>(&'s self, names: &Names<'_>) -> (Entry<'s>, Option<Entry<'s>>) {
         let entry = |dir, (found, inode): &'s (Found, Inode)| Entry { dir, ino: found.ino, inode };
@@ -101,7 +99,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Goes one directory up.
+    /// Advances the ancestor check by one directory.
     fn climb(&mut self, names: &Names<'_>, walk: Walk) -> Result<Walk, Stop> {
         let (pair, at, top) = match walk {
             Walk::Target(pair, at) if at == pair.ino => {
@@ -123,12 +121,12 @@ impl Run<'_, '_, '_, '_> {
         Ok(match (self.parent(at)?, walk) {
             (Some(parent), Walk::Target(..)) => Walk::Target(pair, parent),
             (Some(parent), Walk::Source(..) | Walk::Over(..)) => Walk::Source(pair, parent),
-            // It has been removed, so nothing can be put into it any more.
+            // The directory is removed, so nothing can be moved into it.
             (None, _) => top,
         })
     }
 
-    /// Both entries, if there is something to do.
+    /// The source and target entries, or `None` if both name the same inode.
     fn find_both(&mut self, names: &Names<'_>) -> Result<Option<(Found, Option<Found>)>, Stop> {
         let source = self.directory(names.dir)?;
         self.may(&source, SEARCH)?;
@@ -160,29 +158,29 @@ impl Run<'_, '_, '_, '_> {
             Some(other) => Some((other, self.find_inode(other.ino)?.ok_or(OpError::Io)?)),
             None => None,
         };
-        let seen = Seen { source, target, moved: (found, moved), replaced, whiteout };
-        let allowed = self.check_rename(names, &seen);
-        let (moved, replaced) = seen.entries(names);
+        let locked = Locked { source, target, moved: (found, moved), replaced, whiteout };
+        let allowed = self.check_rename(names, &locked);
+        let (moved, replaced) = locked.entries(names);
         for entry in [Some(moved), replaced].into_iter().flatten() {
             self.note_refusal(allowed, entry);
         }
         allowed?;
-        self.apply_rename(names, &seen)
+        self.apply_rename(names, &locked)
     }
 
-    fn check_rename(&mut self, names: &Names<'_>, seen: &Seen) -> Result<(), Stop> {
-        let (moved, replaced) = seen.entries(names);
+    fn check_rename(&mut self, names: &Names<'_>, locked: &Locked) -> Result<(), Stop> {
+        let (moved, replaced) = locked.entries(names);
         let moves_directory = is_directory(moved.inode);
         let exchange = names.mode == RenameMode::Exchange;
-        self.may_remove(&seen.source, moved, moves_directory)?;
-        may_add(&seen.target)?;
+        self.may_remove(&locked.source, moved, moves_directory)?;
+        may_add(&locked.target)?;
         match replaced {
-            None if seen.target.nlink == 0 => return Err(OpError::NotFound.into()),
-            None => self.may_in(names.to_dir, &seen.target, WRITE | SEARCH)?,
+            None if locked.target.nlink == 0 => return Err(OpError::NotFound.into()),
+            None => self.may_in(names.to_dir, &locked.target, WRITE | SEARCH)?,
             Some(other) => {
                 let as_directory =
                     if exchange { is_directory(other.inode) } else { moves_directory };
-                self.may_remove(&seen.target, other, as_directory)?;
+                self.may_remove(&locked.target, other, as_directory)?;
             }
         }
         if names.dir != names.to_dir {
@@ -194,15 +192,15 @@ impl Run<'_, '_, '_, '_> {
                 && is_directory(other.inode)
             {
                 self.may_reparent(other)?;
-                if seen.source.nlink >= LINKS_MAX {
+                if locked.source.nlink >= LINKS_MAX {
                     return Err(OpError::TooManyLinks.into());
                 }
             }
-            if moves_directory && seen.target.nlink >= LINKS_MAX {
+            if moves_directory && locked.target.nlink >= LINKS_MAX {
                 return Err(OpError::TooManyLinks.into());
             }
         }
-        match &seen.replaced {
+        match &locked.replaced {
             Some((_, other)) if !exchange && moves_directory && other.size != 0 => {
                 Err(OpError::NotEmpty.into())
             }
@@ -210,11 +208,11 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Holds the regions of the indices that a rename writes to. `last` loses its last name.
-    fn lock_renamed(&mut self, seen: &Seen, last: Option<Ino>) -> Result<(), Stop> {
-        let replaced = seen.replaced.as_ref().map(|(_, inode)| inode);
-        let old = [&seen.target, &seen.moved.1, &seen.source].into_iter().chain(replaced);
-        let all = old.map(Some).chain(seen.whiteout.map(|_| None));
+    /// Locks the index regions that a rename writes. `last` is the inode that loses its last link.
+    fn lock_renamed(&mut self, locked: &Locked, last: Option<Ino>) -> Result<(), Stop> {
+        let replaced = locked.replaced.as_ref().map(|(_, inode)| inode);
+        let old = [&locked.target, &locked.moved.1, &locked.source].into_iter().chain(replaced);
+        let all = old.map(Some).chain(locked.whiteout.map(|_| None));
         let all: heapless::Vec<_, 5> = all.map(|inode| (inode, false)).collect();
         match last {
             Some(last) => self.lock_with_orphan(&all, last),
@@ -222,16 +220,16 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    fn apply_rename(&mut self, names: &Names<'_>, seen: &Seen) -> Result<Reply, Stop> {
-        let (found, inode) = &seen.moved;
+    fn apply_rename(&mut self, names: &Names<'_>, locked: &Locked) -> Result<Reply, Stop> {
+        let (found, inode) = &locked.moved;
         let one = names.dir == names.to_dir;
         let exchange = names.mode == RenameMode::Exchange;
         self.fs.changes.clear();
-        // With one directory, everything happens to `target`.
-        let (mut source, mut target) = (seen.source, seen.target);
+        // Within one directory, all updates go to `target`.
+        let (mut source, mut target) = (locked.source, locked.target);
         let mut moved = *inode;
         moved.ctime = self.now;
-        let mut other = seen.replaced;
+        let mut other = locked.replaced;
         let mut last = None;
         if let Some((gone, inode)) = &mut other {
             self.repoint_entry(names.to_dir, &mut target, names.to_name, gone, found);
@@ -254,7 +252,7 @@ impl Run<'_, '_, '_, '_> {
                 target.nlink = target.nlink.checked_sub(1).ok_or(OpError::Io)?;
                 source.nlink += 1;
             }
-        } else if let Some(ino) = seen.whiteout {
+        } else if let Some(ino) = locked.whiteout {
             let (_, gid) = self.inherit(from, WHITEOUT, 0, 0)?;
             self.create_inode(ino, Inode { nlink: 1, gid, ..self.blank(WHITEOUT) });
             let whiteout = Found { ino, kind: WHITEOUT, ..*found };
@@ -262,24 +260,24 @@ impl Run<'_, '_, '_, '_> {
         } else {
             self.drop_entry(names.dir, from, names.name, found)?;
         }
-        self.lock_renamed(seen, last)?;
+        self.lock_renamed(locked, last)?;
         if let Some(last) = last {
             self.fs.changes.create_blind(Key::orphan(last));
         }
-        self.rewrite_inode(names.to_dir, &seen.target, target, false);
+        self.rewrite_inode(names.to_dir, &locked.target, target, false);
         if !one {
-            self.rewrite_inode(names.dir, &seen.source, source, false);
+            self.rewrite_inode(names.dir, &locked.source, source, false);
         }
         self.rewrite_inode(found.ino, inode, moved, false);
-        if let (Some((gone, old)), Some((_, new))) = (&seen.replaced, &other) {
+        if let (Some((gone, old)), Some((_, new))) = (&locked.replaced, &other) {
             self.rewrite_inode(gone.ino, old, *new, false);
         }
         self.apply()?;
-        if seen.whiteout.is_some() {
+        if locked.whiteout.is_some() {
             self.cx.inos.take(names.dir, false);
             self.task.needs_since = None;
         }
-        // The kernel moves what it knows of the name along with it.
+        // The kernel moves its cached dentry along with the name.
         let (from, to) = (LockName::inode(names.dir), LockName::inode(names.to_dir));
         self.cx.locks.believe_moved(self.cx.now, &from, &to);
         if exchange {

@@ -1,6 +1,4 @@
-//! Space of files: reserving it, giving it back, and finding where it is.
-//!
-//! What this module deliberately doesn't know: bytes.
+//! File space operations: fallocate, release of preallocated blocks, and lseek for data and holes.
 
 use super::access::{may_add, may_alter};
 use super::data::BLOCK;
@@ -44,17 +42,18 @@ impl Run<'_, '_, '_, '_> {
             self.give_back(ino)?;
             return Err(error.into());
         }
-        // All blocks touched, and those that are in the range as a whole.
+        // All blocks that the range touches; `inner` below are those that it covers completely.
         let (first, last) = (FileBlock(at / BLOCK), FileBlock((end - 1) / BLOCK));
         if mode != FallocateMode::PunchHole && !self.has_space(ino, first, last)? {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
         if self.fs.acls && inode.unwritten_blocks == 0 {
-            // What writes have reserved ahead isn't counted, and would stand in for what is.
+            // Speculative preallocation is not counted as unwritten, so free it before it can take
+            // the place of blocks that must be.
             self.give_back(ino)?;
         }
-        // What covers the last block up to the end of the file covers it wholly.
+        // A range that reaches EOF covers the rest of the last block.
         let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
         let inner = (FileBlock(at.div_ceil(BLOCK)), (upto / BLOCK).checked_sub(1).map(FileBlock));
         let grows = matches!(mode, FallocateMode::Allocate | FallocateMode::Zero);
@@ -71,7 +70,7 @@ impl Run<'_, '_, '_, '_> {
         if mode != FallocateMode::PunchHole {
             match self.fill_holes(ino, first, last) {
                 Err(Stop::Fail(error)) => {
-                    // What it has got shows nowhere, and others need it.
+                    // Free the partial allocation: it is invisible, and other tasks need the space.
                     self.task.refused = Some(error);
                     self.give_back(ino)?;
                     return Err(error.into());
@@ -98,8 +97,8 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Empty)
     }
 
-    /// Whether there is space for all holes in a range. Who can't have all takes none: others would
-    /// find nothing meanwhile.
+    /// Whether there is space for all holes in a range. Checked first, so that an allocation that
+    /// will fail does not exhaust the space for other tasks meanwhile.
     fn has_space(&mut self, ino: Ino, first: FileBlock, last: FileBlock) -> Result<bool, Stop> {
         if let Some(known) = self.task.has_space {
             return Ok(known);
@@ -118,8 +117,8 @@ impl Run<'_, '_, '_, '_> {
         Ok(true)
     }
 
-    /// Makes a range read as zeros: the ends on the device, the blocks between them by their
-    /// mapping.
+    /// Makes a range read as zeros: partial blocks are zeroed on the device, full blocks are
+    /// remapped.
     fn empty(
         &mut self,
         ino: Ino,
@@ -143,7 +142,7 @@ impl Run<'_, '_, '_, '_> {
                 let inode = self.file(ino)?;
                 self.apply_patch(ino, &inode, inode, &patch)?;
             }
-            // What is behind has been seen to; it may have extents again, but reserved ones.
+            // Do not revisit these blocks: they may get extents again, but only reserved ones.
             self.task.at = Some(reached.0 + 1);
         }
     }
@@ -164,11 +163,11 @@ impl Run<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Closes a file. What was reserved ahead through the handle goes back first; if that can't be,
-    /// it stays with the file.
+    /// Closes a file, after freeing the blocks preallocated through the handle. If that fails, they
+    /// stay with the file.
     pub(super) fn release_file(&mut self, ino: Ino, handle: Handle) -> Result<Reply, Stop> {
         self.check_handle(ino, handle)?;
-        // However the task ends, this is closed then.
+        // The handle is closed however the task ends.
         self.task.opened = Some(handle);
         if self.fs.table.blocks_reserved(handle).1 {
             match self.give_back(ino) {
@@ -191,9 +190,10 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         loop {
             let inode = self.file(ino)?;
-            // A truncation, and a deletion, take everything. What never had a name may yet get one.
-            let goes = inode.nlink == 0 && !self.fs.table.is_unnamed(ino);
-            if inode.preallocated || inode.truncating || goes {
+            // Truncation and deletion free everything anyway. An `O_TMPFILE` file may still be
+            // linked.
+            let is_deleted = inode.nlink == 0 && !self.fs.table.is_unnamed(ino);
+            if inode.preallocated || inode.truncating || is_deleted {
                 return Ok(());
             }
             let first = FileBlock(inode.size.div_ceil(BLOCK));

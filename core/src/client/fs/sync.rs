@@ -1,14 +1,12 @@
-//! What fsync(2) and fdatasync(2) wait for.
+//! Durability conditions of fsync(2) and fdatasync(2).
 //!
 //! # Invariants
 //!
-//! * An fsync is answered when all changes of the mount are durable that were made before it.
-//! * So is an fdatasync, but for the times and the data version of files that were overwritten in
-//!   place. That such a file has changed is durable in the feeds all the same.
-//! * Each open file is told once of a flush that has failed: what was lost with it, nobody can
-//!   write again.
-//!
-//! What this module deliberately doesn't know: whether the journal sees to it, or a transaction.
+//! * An fsync returns when all earlier changes of this client are durable, in the journal or in a
+//!   transaction.
+//! * So does an fdatasync, except for the times and data version of files overwritten in place. The
+//!   change feeds still durably record that such a file has changed.
+//! * Each open file reports a failed flush once, because the lost data cannot be written again.
 
 use super::map::Patch;
 use super::{Fs, Run, Stop, Wait};
@@ -17,30 +15,30 @@ use crate::format::Ino;
 use crate::format::item::Inode;
 use crate::mutant::{Mutant, is_active};
 
-/// How many [edits](crate::client::items::ItemCache::edits) are durable.
+/// The number of [edits](crate::client::items::ItemCache::edits) that are durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Synced {
-    /// As an fsync wants them.
+    /// For fsync.
     pub all: u64,
-    /// As an fdatasync does.
+    /// For fdatasync.
     pub data: u64,
 }
 
 impl Synced {
-    /// So many are, in every respect.
+    /// This many edits are durable for both calls.
     #[must_use]
     pub fn whole(edits: u64) -> Synced {
         Synced { all: edits, data: edits }
     }
 
-    /// These are durable too.
+    /// Advances both counts to at least those of `other`.
     pub fn reach(&mut self, other: Synced) {
         *self = Synced { all: self.all.max(other.all), data: self.data.max(other.data) };
     }
 }
 
 impl Fs<'_> {
-    /// If so many edits are durable, a flush of the device is all that an fdatasync needs.
+    /// The edit count that must be durable for an fdatasync to need only a device flush.
     #[must_use]
     pub fn needed_for_data(&self) -> u64 {
         self.needed_for_data
@@ -66,7 +64,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    /// Applies what a write changes, which an fdatasync may not have to wait for.
+    /// Applies the metadata change of a write. An fdatasync need not wait for that of an overwrite.
     pub(super) fn apply_write(
         &mut self,
         ino: Ino,

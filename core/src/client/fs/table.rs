@@ -1,24 +1,28 @@
-//! What a mount's kernel uses: inodes it has looked up or opened, and those that tasks work on.
+//! The inode and handle tables: inodes that the kernel has looked up or opened, or that tasks have
+//! claimed.
 //!
 //! # Invariants
 //!
-//! * An inode has a slot only while something counts: a lookup, an open handle, a task, or that it
-//!   is still to be named as an orphan.
-//! * Open inodes do not count against [`Limits::inodes`]. At that limit the slot of an inode that
-//!   is only looked up, and has a name, is reused: a kernel names inodes by their numbers, and
-//!   remembers as many as it has memory for. So a slot may have counted fewer lookups than are
-//!   given back. Failing that, an orphan that waits to be named is left to the search for orphans.
+//! * An inode has a slot only while it has a lookup, an open handle or a claim, or is still to be
+//!   reported as an orphan (`due`).
+//! * Open inodes do not count against [`Limits::inodes`]. At that limit, the slot of a linked inode
+//!   that is only looked up is reused: the kernel refers to inodes by number, and caches as many as
+//!   its memory allows. So a slot may have counted fewer lookups than the kernel forgets. If there
+//!   is no such slot, an unreported orphan is dropped and left to the orphan scan.
 //! * One user cannot take all handles: see [`Quota`].
-//! * An orphan is named once, when its last use has ended after its last name was seen to go.
-//! * That the kernel has looked an inode up keeps it only if this mount has seen its last name go.
-//!   What others have removed, the kernel remembers for as long as it likes: it would hold back the
-//!   space for ever. Who still has such an inode and doesn't have it open finds it stale.
-//! * Nor does that keep it for long. A kernel lets go of an inode at once when its last name goes,
-//!   unless it remembers another name too, which somebody else has removed. So the second search
-//!   for orphans that finds such an inode takes it for one that others have removed.
-//! * Each handle is told once of write errors that come while it is open. One that is opened later
-//!   is told of the last, if nobody was, or nobody who had this file open and it has been written
-//!   to before: who wrote may have closed the file, and left it to another to sync.
+//! * An orphan is reported once, when its last use ends after this client saw its last link
+//!   removed.
+//! * A kernel lookup keeps an unlinked inode only if this client saw its last link removed. The
+//!   kernel may cache an inode that another client unlinked indefinitely, which would pin its
+//!   space. Requests for such an inode fail as stale unless it is open.
+//! * Even then, a lookup keeps the inode only for a limited time. The kernel forgets an inode as
+//!   soon as its last link is removed, unless it also caches a name that another client has
+//!   removed. So the second orphan scan that finds the inode treats it as unlinked by another
+//!   client.
+//! * Each handle reports once the write errors that occur while it is open. A handle opened later
+//!   reports the last error if no handle has yet, or if the file was written before the error and
+//!   none of its handles has: the writer may have closed the file and left the sync to another
+//!   process.
 
 use super::Limits;
 use crate::arena::{Arena, ArenaFull, LazyVec};
@@ -35,22 +39,22 @@ struct Slot {
     ino: Ino,
     lookups: u64,
     opens: u32,
-    /// Tasks that only read.
+    /// Number of shared claims.
     readers: u32,
-    /// A task that changes.
+    /// A task has an exclusive claim.
     writer: bool,
-    /// Such a task waits for those that read to end.
+    /// A task waits for an exclusive claim.
     writer_waits: bool,
-    /// Its last name has gone, or it has none yet.
-    nameless: bool,
-    /// It may still get its first name.
+    /// The inode has no link: it lost the last one, or never had one.
+    unlinked: bool,
+    /// It was created by `O_TMPFILE` and may still be linked.
     unnamed: bool,
-    /// A search for orphans has found it since.
-    sighted: bool,
-    /// If it has been written to: the write errors so far that have not touched it, or of which a
-    /// handle of it was told.
-    errors_told: Option<u64>,
-    /// The next slot of the chain, or of the free ones.
+    /// An orphan scan has found it since it lost its last link.
+    scanned: bool,
+    /// If the file has been written: the write error count up to which errors predate that, or were
+    /// reported through one of its handles.
+    errors_seen: Option<u64>,
+    /// The next slot in the hash chain or the free list.
     next: u32,
 }
 
@@ -62,10 +66,10 @@ impl Slot {
         readers: 0,
         writer: false,
         writer_waits: false,
-        nameless: false,
+        unlinked: false,
         unnamed: false,
-        sighted: false,
-        errors_told: None,
+        scanned: false,
+        errors_seen: None,
         next: NONE,
     };
 
@@ -80,31 +84,31 @@ struct Opened {
     ino: Ino,
     generation: u32,
     next: u32,
-    /// The user who opened it.
+    /// The user that opened it.
     user: u32,
-    /// Blocks reserved for what is written through it.
+    /// Blocks reserved for writes through this handle.
     reserved: u32,
-    /// Some of them were for what was expected to follow.
-    ahead: bool,
-    /// Write errors of which it need not be told any more.
-    errors_told: u64,
-    /// Entries from this position on are not listed through it.
+    /// Some of them are speculative preallocation.
+    speculative: bool,
+    /// The write error count up to which this handle has nothing to report.
+    errors_seen: u64,
+    /// The readdir position at which a listing through this handle ends.
     list_end: u64,
 }
 
-/// The table.
+/// The inode and handle tables.
 pub(super) struct Table<'m> {
     chains: &'m mut [u32],
     slots: LazyVec<'m, Slot>,
     free: u32,
     used: u32,
-    /// Inodes that are open, and the most others that may have a slot.
+    /// Number of open inodes, and the limit on all others.
     open_inodes: u32,
     inodes_max: u32,
-    /// Every slot that can be reused, oldest first, and some that cannot any more.
+    /// All reusable slots, oldest first, and some that are no longer reusable.
     reusable: List,
     in_reusable: LazyVec<'m, Link>,
-    /// Slots whose inodes are to be named as orphans.
+    /// Slots whose inodes are to be reported as orphans.
     due: List,
     in_due: LazyVec<'m, Link>,
     handles: LazyVec<'m, Opened>,
@@ -113,9 +117,9 @@ pub(super) struct Table<'m> {
     quota: Quota,
     usage: Usage<'m>,
     reached: LimitLog,
-    /// Write errors so far, and up to which of them somebody was told.
+    /// Number of write errors so far, and the count at the last report through any handle.
     errors: u64,
-    errors_told: u64,
+    errors_seen: u64,
 }
 
 impl<'m> Table<'m> {
@@ -139,7 +143,7 @@ impl<'m> Table<'m> {
             usage: Usage::carve(arena, quota)?,
             reached: LimitLog::default(),
             errors: 0,
-            errors_told: 0,
+            errors_seen: 0,
         })
     }
 
@@ -160,7 +164,7 @@ impl<'m> Table<'m> {
         self.find(ino).map(|id| &self.slots[id as usize])
     }
 
-    /// The inode's slot, a new one if it has none.
+    /// The inode's slot, allocated if necessary.
     fn slot(&mut self, ino: Ino) -> Result<&mut Slot, OpError> {
         let id = match self.find(ino) {
             Some(id) => id,
@@ -184,13 +188,13 @@ impl<'m> Table<'m> {
         Ok(&mut self.slots[id as usize])
     }
 
-    /// Frees the slot if nothing counts any more.
+    /// Frees the inode's slot if nothing references it.
     fn free_if_unused(&mut self, ino: Ino) {
         let Some(id) = self.find(ino) else { return };
         let slot = &mut self.slots[id as usize];
         let used = slot.lookups > 0 || slot.opens > 0;
-        if slot.nameless && !used && !self.in_due[id as usize].is_listed() {
-            slot.nameless = false;
+        if slot.unlinked && !used && !self.in_due[id as usize].is_listed() {
+            slot.unlinked = false;
             self.due.push_back(&mut self.in_due, id);
         }
         if used || self.in_due[id as usize].is_listed() || slot.is_claimed() {
@@ -199,9 +203,9 @@ impl<'m> Table<'m> {
         self.remove(id);
     }
 
-    /// Sees to it that one more inode may have a slot.
+    /// Ensures that a slot can be allocated.
     fn make_room(&mut self) -> Result<(), OpError> {
-        // A slot that was used before costs no more memory, whatever the limit.
+        // A slot on the free list costs no more memory, whatever the limit.
         let may_grow = self.slots.len() < self.slots.capacity();
         if self.free != NONE || may_grow && self.used - self.open_inodes < self.inodes_max {
             return Ok(());
@@ -209,15 +213,15 @@ impl<'m> Table<'m> {
         let is_idle = |slot: &Slot| slot.opens == 0 && !slot.is_claimed();
         while let Some(id) = self.reusable.pop_front(&mut self.in_reusable) {
             let slot = &self.slots[id as usize];
-            if is_idle(slot) && !slot.nameless && !self.in_due[id as usize].is_listed() {
+            if is_idle(slot) && !slot.unlinked && !self.in_due[id as usize].is_listed() {
                 self.remove(id);
                 return Ok(());
             }
         }
-        // Deletions wait for other hosts, and must not keep this one from looking at files.
+        // Deletions wait for other hosts, and must not block lookups on this one.
         let unused = |id: &u32| {
             let slot = &self.slots[*id as usize];
-            is_idle(slot) && !slot.nameless && !is_active(Mutant::OrphansFillInodeTable)
+            is_idle(slot) && !slot.unlinked && !is_active(Mutant::OrphansFillInodeTable)
         };
         let id = self.due.iter(&self.in_due).find(unused).ok_or(OpError::NoMemory)?;
         self.due.remove(&mut self.in_due, id);
@@ -225,7 +229,7 @@ impl<'m> Table<'m> {
         Ok(())
     }
 
-    /// Frees a slot that is taken.
+    /// Frees a slot that is in use.
     fn remove(&mut self, id: u32) {
         let Slot { ino, next, .. } = self.slots[id as usize];
         let chain = self.chain(ino);
@@ -241,13 +245,13 @@ impl<'m> Table<'m> {
         self.used -= 1;
     }
 
-    /// Whether the inode must stay although it has no name.
+    /// Whether the inode must be kept although it has no link.
     pub(super) fn uses(&self, ino: Ino) -> bool {
         let slot = self.get(ino);
-        slot.is_some_and(|slot| slot.opens > 0 || (slot.nameless && slot.lookups > 0))
+        slot.is_some_and(|slot| slot.opens > 0 || (slot.unlinked && slot.lookups > 0))
     }
 
-    /// Sees to it that [`look_up`](Self::look_up) of this inode finds room.
+    /// Ensures that [`look_up`](Self::look_up) of this inode will find a slot.
     pub(super) fn reserve(&mut self, ino: Ino) -> Result<(), OpError> {
         if self.find(ino).is_some() { Ok(()) } else { self.make_room() }
     }
@@ -266,44 +270,44 @@ impl<'m> Table<'m> {
         }
     }
 
-    /// Notes that the inode's last name has gone. Without room for that, it is found when the
-    /// volume is next searched for orphans.
+    /// Records that the inode has lost its last link. If no slot is free, the next orphan scan
+    /// finds it.
     pub(super) fn lose_names(&mut self, ino: Ino) {
         if let Ok(slot) = self.slot(ino) {
-            slot.sighted &= slot.nameless;
-            slot.nameless = true;
+            slot.scanned &= slot.unlinked;
+            slot.unlinked = true;
             self.free_if_unused(ino);
         }
     }
 
-    /// Notes that the inode, which is open, has no name yet.
+    /// Records that an open inode was created without a link.
     pub(super) fn begin_unnamed(&mut self, ino: Ino) -> Result<(), OpError> {
         let slot = self.slot(ino)?;
-        (slot.nameless, slot.unnamed) = (true, true);
+        (slot.unlinked, slot.unnamed) = (true, true);
         Ok(())
     }
 
-    /// Whether the inode may get its first name.
+    /// Whether the inode may get its first link.
     pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
         self.find(ino).is_some_and(|id| self.slots[id as usize].unnamed)
     }
 
-    /// Notes that it has got that.
+    /// Records that the inode has got its first link.
     pub(super) fn gain_name(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
-            (slot.nameless, slot.unnamed, slot.sighted) = (false, false, false);
+            (slot.unlinked, slot.unnamed, slot.scanned) = (false, false, false);
             self.reusable.include(&mut self.in_reusable, id);
         }
     }
 
-    /// A search for orphans has found this one.
+    /// Records that an orphan scan has found the inode.
     pub(super) fn sight(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
-            if slot.nameless && slot.opens == 0 {
-                slot.nameless = !slot.sighted;
-                slot.sighted = true;
+            if slot.unlinked && slot.opens == 0 {
+                slot.unlinked = !slot.scanned;
+                slot.scanned = true;
                 self.reusable.include(&mut self.in_reusable, id);
             }
         }
@@ -315,10 +319,9 @@ impl<'m> Table<'m> {
         Some(ino)
     }
 
-    /// Excludes other tasks from the inode, or only those that change it. Says whether none was
-    /// there. Who changes it and is told that some read it has the next turn, until he
-    /// [gives it up](Self::give_up_turn): there may always be one that reads. So many of those
-    /// may be `passed`.
+    /// Tries to claim the inode, exclusively or shared, and returns whether that succeeded. An
+    /// exclusive claim ignores `passed` readers. If other readers block it, new readers wait until
+    /// it succeeds or is [cancelled](Self::give_up_turn), so that writers do not starve.
     pub(super) fn claim(
         &mut self,
         ino: Ino,
@@ -338,7 +341,7 @@ impl<'m> Table<'m> {
         Ok(free)
     }
 
-    /// Lets others read again that were told to wait for one who changes the inode.
+    /// Cancels a pending exclusive claim, so that readers are admitted again.
     pub(super) fn give_up_turn(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             self.slots[id as usize].writer_waits = false;
@@ -388,13 +391,13 @@ impl<'m> Table<'m> {
         let slot = self.slot(ino)?;
         slot.opens += 1;
         let is_first = slot.opens == 1;
-        let told = slot.errors_told;
+        let seen = slot.errors_seen;
         let handle = &mut self.handles[id as usize];
         self.handle_free = handle.next;
         (handle.ino, handle.user) = (ino, user);
         handle.generation = handle.generation.wrapping_add(1);
-        (handle.reserved, handle.ahead) = (0, false);
-        handle.errors_told = told.map_or(self.errors_told, |told| told.min(self.errors_told));
+        (handle.reserved, handle.speculative) = (0, false);
+        handle.errors_seen = seen.map_or(self.errors_seen, |seen| seen.min(self.errors_seen));
         self.handles_open += 1;
         self.open_inodes += u32::from(is_first);
         self.usage.add(user);
@@ -408,7 +411,7 @@ impl<'m> Table<'m> {
         same.then_some(id)
     }
 
-    /// The user who opened a handle.
+    /// The user that opened a handle.
     pub(super) fn user(&self, handle: Handle) -> Option<u32> {
         self.opened(handle).map(|id| self.handles[id].user)
     }
@@ -417,25 +420,24 @@ impl<'m> Table<'m> {
         self.opened(handle).is_some_and(|id| self.handles[id].ino == ino)
     }
 
-    /// Notes that so many blocks were reserved for what is written through the handle, and whether
-    /// some of them are for what may follow.
-    pub(super) fn reserve_blocks(&mut self, handle: Handle, blocks: u64, ahead: bool) {
+    /// Records blocks reserved for writes through the handle, and whether some are speculative.
+    pub(super) fn reserve_blocks(&mut self, handle: Handle, blocks: u64, speculative: bool) {
         if let Some(id) = self.opened(handle) {
             let opened = &mut self.handles[id];
             let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
             opened.reserved = opened.reserved.saturating_add(blocks);
-            opened.ahead |= ahead;
+            opened.speculative |= speculative;
         }
     }
 
-    /// How many blocks were reserved through the handle, and whether some were for what may follow.
+    /// The number of blocks reserved through the handle, and whether some are speculative.
     pub(super) fn blocks_reserved(&self, handle: Handle) -> (u64, bool) {
         let opened = self.opened(handle).map(|id| &self.handles[id]);
-        opened.map_or((0, false), |opened| (opened.reserved.into(), opened.ahead))
+        opened.map_or((0, false), |opened| (opened.reserved.into(), opened.speculative))
     }
 
-    /// Notes where a listing that begins now will end, so that it does however many entries are
-    /// made meanwhile.
+    /// Records the end position of a listing that starts now, so that it terminates however many
+    /// entries are created meanwhile.
     pub(super) fn begin_list(&mut self, handle: Handle, end: u64) {
         if let Some(id) = self.opened(handle) {
             self.handles[id].list_end = end;
@@ -462,30 +464,30 @@ impl<'m> Table<'m> {
         }
     }
 
-    /// Takes note of how many write errors there were.
+    /// Updates the number of write errors so far.
     pub(super) fn note_write_errors(&mut self, errors: u64) {
         self.errors = errors;
     }
 
-    /// Notes that the inode is written to: what fails from now on may have lost that.
+    /// Records a write to the inode: any later write error may have lost its data.
     pub(super) fn note_written(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
-            self.slots[id as usize].errors_told.get_or_insert(self.errors);
+            self.slots[id as usize].errors_seen.get_or_insert(self.errors);
         }
     }
 
-    /// Whether this handle must be told of a write error. It is.
+    /// Whether this handle has a write error to report. Marks the error as reported.
     pub(super) fn tell_write_error(&mut self, handle: Handle) -> bool {
         let Some(id) = self.opened(handle) else { return false };
-        self.errors_told = self.errors;
+        self.errors_seen = self.errors;
         if let Some(slot) = self.find(self.handles[id].ino) {
-            let told = &mut self.slots[slot as usize].errors_told;
-            *told = told.map(|_| self.errors);
+            let seen = &mut self.slots[slot as usize].errors_seen;
+            *seen = seen.map(|_| self.errors);
         }
-        core::mem::replace(&mut self.handles[id].errors_told, self.errors) < self.errors
+        core::mem::replace(&mut self.handles[id].errors_seen, self.errors) < self.errors
     }
 
-    /// Slots that are taken.
+    /// Number of slots in use.
     pub(super) fn inodes_used(&self) -> u32 {
         self.used
     }
@@ -509,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_looked_up_makes_room() {
+    fn looked_up_inodes_are_evicted_at_the_limit() {
         with_table(|table| {
             for ino in 1..100 {
                 table.reserve(Ino(ino)).unwrap();
@@ -524,13 +526,13 @@ mod tests {
     }
 
     #[test]
-    fn each_handle_is_told_of_a_write_error_once() {
+    fn each_handle_reports_a_write_error_once() {
         with_table(|table| {
             let [one, other] = [1, 2].map(|ino| table.open(Ino(ino), 0).unwrap());
             assert!(!table.tell_write_error(one));
             table.note_write_errors(2);
             let late = table.open(Ino(1), 0).unwrap();
-            assert!(table.tell_write_error(late), "nobody has been told");
+            assert!(table.tell_write_error(late), "the error is unreported");
             let later = table.open(Ino(1), 0).unwrap();
             assert!(!table.tell_write_error(later));
             assert!(table.tell_write_error(one) && !table.tell_write_error(one));
@@ -541,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_a_file_after_a_write_error_is_told_though_another_file_was() {
+    fn reopened_file_reports_error_that_another_file_reported() {
         with_table(|table| {
             let files = [1, 2, 3].map(Ino);
             let [other, ..] = files.map(|ino| {
@@ -561,9 +563,9 @@ mod tests {
         });
     }
 
-    /// A kernel may remember for ever what has no name, if it had two.
+    /// The kernel may cache an unlinked inode indefinitely if it had two links.
     #[test]
-    fn what_is_without_a_name_for_long_and_not_open_is_not_used() {
+    fn second_orphan_scan_releases_unopened_inode() {
         with_table(|table| {
             table.look_up(Ino(3)).unwrap();
             table.sight(Ino(3));
@@ -572,7 +574,7 @@ mod tests {
             let handle = table.open(Ino(4), 0).unwrap();
             table.lose_names(Ino(4));
             table.sight(Ino(3));
-            assert!(table.uses(Ino(3)), "somebody may just be looking at it");
+            assert!(table.uses(Ino(3)), "one scan does not release the inode");
             table.lose_names(Ino(3));
             for _ in 0..5 {
                 table.sight(Ino(3));
@@ -580,7 +582,7 @@ mod tests {
             }
             assert!(!table.uses(Ino(3)) && table.uses(Ino(4)));
             table.forget(Ino(3), 1);
-            assert_eq!(table.poll_orphan(), None, "it was found by the search");
+            assert_eq!(table.poll_orphan(), None, "the scan has found it");
             table.close(handle);
             assert_eq!(table.poll_orphan(), Some(Ino(4)));
             assert_eq!(table.inodes_used(), 0);
@@ -588,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_open_or_worked_on_or_without_a_name_stays() {
+    fn open_claimed_and_unlinked_inodes_are_not_evicted() {
         with_table(|table| {
             let handle = table.open(Ino(1), 0).unwrap();
             assert!(table.claim(Ino(2), false, 0).unwrap());
@@ -598,14 +600,14 @@ mod tests {
                 table.look_up(Ino(ino)).unwrap();
             }
             assert!(table.uses(Ino(1)) && table.uses(Ino(3)));
-            assert!(!table.claim(Ino(2), true, 0).unwrap(), "it is still worked on");
+            assert!(!table.claim(Ino(2), true, 0).unwrap(), "it is still claimed");
             assert!(table.claim(Ino(4), true, 0).unwrap());
             assert!(table.claim(Ino(5), true, 0).unwrap(), "the open inode does not count");
             assert_eq!(table.look_up(Ino(30)), Err(OpError::NoMemory));
             assert_eq!(table.reserve(Ino(30)), Err(OpError::NoMemory));
             table.close(handle);
             table.look_up(Ino(30)).unwrap();
-            // Of what was looked up more often than was counted, more is given back.
+            // The kernel may forget more lookups than the slot has counted.
             table.forget(Ino(30), 5);
             table.unclaim(Ino(2), false);
             table.unclaim(Ino(4), true);

@@ -1,11 +1,8 @@
-//! Extended attributes.
+//! Extended attributes. Access control lists are interpreted in [`acls`](super::acls).
 //!
 //! # Invariants
 //!
-//! * The parts of an attribute are changed together. One that is set again keeps its number.
-//!
-//! What this module deliberately doesn't know: what an attribute means. Access control lists have a
-//! [module](super::acls) of their own.
+//! * All parts of an xattr change atomically. An xattr that is replaced keeps its id.
 
 use super::access::{READ, STICKY, WRITE, may_add, may_alter};
 use super::read::value_room;
@@ -20,14 +17,14 @@ use crate::lock::Mode;
 
 const TRUSTED: &[u8] = b"trusted.";
 
-/// Access control lists, and nothing else. Whoever lists a directory asks for them, and takes it
-/// for a failure to be told that he may not.
+/// The namespace of ACLs, and of nothing else. Programs that list a directory read them, and treat
+/// a permission error as a failure.
 const SYSTEM: &[u8] = b"system.";
 
-/// What a program may do more than who runs it.
+/// File capabilities.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// Where an attribute is.
+/// The location and first part of a stored xattr.
 pub(super) struct Stored {
     id: u64,
     parts: u8,
@@ -42,7 +39,7 @@ impl Stored {
 }
 
 impl Run<'_, '_, '_, '_> {
-    /// Whether the caller may read or write the attribute of this name.
+    /// Checks that the caller may read or write the xattr with this name.
     pub(super) fn check_xattr(
         &self,
         inode: &Inode,
@@ -81,7 +78,7 @@ impl Run<'_, '_, '_, '_> {
         if prefix == bytes { Err(OpError::Invalid.into()) } else { Ok(()) }
     }
 
-    /// The attribute of this name. Names with one hash stand side by side.
+    /// The xattr with this name. Xattrs whose names have the same hash are adjacent.
     pub(super) fn find_xattr(
         &mut self,
         ino: Ino,
@@ -111,14 +108,14 @@ impl Run<'_, '_, '_, '_> {
         let inode = self.inode(ino)?;
         self.check_xattr(&inode, name, READ)?;
         let stored = self.find_xattr(ino, name)?.ok_or(OpError::NoData)?;
-        let Some(lent) = self.lent.take() else {
+        let Some(buffer) = self.buffer.take() else {
             return Ok(Reply::Size(stored.head()?.value_len as u32));
         };
-        lent.len = self.read_xattr(ino, name, &stored, lent.buf)?;
+        buffer.len = self.read_xattr(ino, name, &stored, buffer.buf)?;
         Ok(Reply::Bytes)
     }
 
-    /// Reads an attribute's value; says how many bytes it has.
+    /// Reads an xattr's value and returns its length.
     pub(super) fn read_xattr(
         &mut self,
         ino: Ino,
@@ -150,8 +147,8 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
         self.check_xattr(&inode, name, WRITE)?;
-        let lent = self.lent.take().ok_or(OpError::Invalid)?;
-        let value = lent.buf.get(..lent.len).ok_or(OpError::Invalid)?;
+        let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+        let value = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
         if value.len() > VALUE_BYTES_MAX - usize::from(!self.fs.acls) {
             return Err(OpError::TooBig.into());
         }
@@ -166,7 +163,7 @@ impl Run<'_, '_, '_, '_> {
         Ok(Reply::Empty)
     }
 
-    /// Adds to the changes, and to the inode, that an attribute gets this value, or goes.
+    /// Adds the edits that set an xattr, or remove it if `value` is `None`, and updates `inode`.
     pub(super) fn edit_xattr(
         &mut self,
         ino: Ino,
@@ -199,13 +196,14 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
         may_add(&inode)?;
-        // A kernel asks for this in the name of whoever changes the file; others it refuses.
+        // The kernel removes capabilities on behalf of any writer, and rejects other unprivileged
+        // callers itself.
         if name.bytes() != CAPABILITY {
             self.check_xattr(&inode, name, WRITE)?;
         }
         match self.find_xattr(ino, name)? {
             Some(stored) => self.delete_xattr(ino, &inode, name, &stored)?,
-            // Who wants no list is content if there is none.
+            // Removing an absent ACL succeeds.
             None if AclKind::of(name).is_some() => {}
             None => return Err(OpError::NoData.into()),
         }
@@ -227,20 +225,20 @@ impl Run<'_, '_, '_, '_> {
         self.apply()
     }
 
-    /// Takes a program's capabilities away, before its data or its owner change.
+    /// Removes a file's capabilities, before its data or owner changes.
     pub(super) fn drop_capabilities(&mut self, ino: Ino) -> Result<(), Stop> {
         let inode = self.inode(ino)?;
         if inode.next_xattr_id == 0 {
             return Ok(());
         }
-        let name = XattrName::parse(CAPABILITY).expect("it is a name");
+        let name = XattrName::parse(CAPABILITY).expect("the xattr name is valid");
         match self.find_xattr(ino, name)? {
             Some(stored) => self.delete_xattr(ino, &inode, name, &stored),
             None => Ok(()),
         }
     }
 
-    /// Lists names, going on from the last one after each wait.
+    /// Lists xattr names, resuming after the last one after each wait.
     pub(super) fn listxattr(&mut self, ino: Ino) -> Result<Reply, Stop> {
         self.claim(ino, false)?;
         self.lock_inodes(&[(ino, Mode::Read)])?;
@@ -259,10 +257,10 @@ impl Run<'_, '_, '_, '_> {
             }
             self.task.cursor = Some(Key::xattr(ino, hash, id, u8::MAX));
         }
-        match &mut self.lent {
+        match &mut self.buffer {
             None => Ok(Reply::Size(self.task.progress)),
-            Some(lent) => {
-                lent.len = self.task.progress as usize;
+            Some(buffer) => {
+                buffer.len = self.task.progress as usize;
                 Ok(Reply::Bytes)
             }
         }
@@ -270,8 +268,8 @@ impl Run<'_, '_, '_, '_> {
 
     fn list_name(&mut self, name: XattrName<'_>) -> Result<(), Stop> {
         let (at, len) = (self.task.progress as usize, name.bytes().len());
-        if let Some(lent) = &mut self.lent {
-            let room = lent.buf.get_mut(at..=at + len).ok_or(OpError::Range)?;
+        if let Some(buffer) = &mut self.buffer {
+            let room = buffer.buf.get_mut(at..=at + len).ok_or(OpError::Range)?;
             room[..len].copy_from_slice(name.bytes());
             room[len] = 0;
         }

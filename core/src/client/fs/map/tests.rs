@@ -1,4 +1,4 @@
-//! Patches against maps of single blocks.
+//! Property tests of patches against a per-block model.
 
 extern crate std;
 
@@ -30,7 +30,7 @@ fn mapping(kind: u8, at: BlockNo) -> Mapping {
     }
 }
 
-/// Extents in order, with holes between some: `gap` blocks before each. Some could be one.
+/// Sorted extents with a hole of `gap` blocks before each. Some are mergeable.
 fn extents() -> impl Strategy<Value = Vec<FileExtent>> {
     let extent = (0u64..3, 1u64..4, 0u8..4, prop_oneof![Just(0u64), 100u64..200]);
     prop::collection::vec(extent, 0..9).prop_map(|parts| {
@@ -45,7 +45,7 @@ fn extents() -> impl Strategy<Value = Vec<FileExtent>> {
     })
 }
 
-/// What the block becomes.
+/// The expected mapping of a block after a change.
 fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
     match (change, mapping) {
         (Change::Free, _) => None,
@@ -70,15 +70,15 @@ fn place(mapping: &Mapping) -> Option<u64> {
     }
 }
 
-/// Holds a patch against what its blocks were and shall be.
+/// Checks a patch against the old and the expected block maps.
 fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseError> {
     let new = blocks(&patch.new);
     prop_assert_eq!(&new, expected);
     for pair in patch.new.windows(2) {
-        prop_assert!(pair[0].last < pair[1].first(), "they overlap");
+        prop_assert!(pair[0].last < pair[1].first(), "extents overlap");
         let touch = pair[0].last.0 + 1 == pair[1].first().0;
         let goes_on = advance(pair[0].mapping, pair[0].len) == pair[1].mapping;
-        prop_assert!(!(touch && goes_on), "they could be one");
+        prop_assert!(!(touch && goes_on), "contiguous extents are not merged");
     }
     let is_data = |mapping: &Mapping| matches!(mapping, Mapping::Data(_));
     prop_assert_eq!(patch.online, count(&new, is_data) - count(old, is_data));
@@ -93,7 +93,7 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
 
 proptest! {
     #[test]
-    fn a_patch_changes_each_block_of_its_region_and_no_other(
+    fn patch_changes_exactly_the_blocks_in_its_range(
         old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..3,
     ) {
         let last = first + len - 1;
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn a_hole_that_is_filled_joins_what_it_meets(
+    fn filled_hole_merges_with_its_neighbours(
         old in extents(), first in 0u64..30, most in 1u64..6,
         shift in prop_oneof![Just(0u64), 300u64..400],
     ) {
@@ -127,7 +127,7 @@ proptest! {
 }
 
 #[test]
-fn the_last_block_there_can_be_is_no_special_case() {
+fn patch_handles_the_highest_file_block() {
     let last = FileBlock::MAX;
     let extent = FileExtent { last, len: 4, mapping: Mapping::Data(BlockNo(10)) };
     let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free);

@@ -45,7 +45,7 @@ pub struct Attempts {
     count: u8,
 }
 
-/// See the module.
+/// The admission state of the pool of blocks for runs.
 #[derive(Debug)]
 pub struct Admission {
     /// The pool serves changes of this effect and of later ones.
@@ -108,7 +108,7 @@ impl Admission {
         }
     }
 
-    /// A loan request is made.
+    /// Records that a loan request was sent.
     pub fn on_asked(&mut self) {
         self.grow.on_asked();
         self.convert.on_asked();
@@ -134,7 +134,7 @@ impl Admission {
         self.frees_wait &= effect != Effect::Frees;
     }
 
-    /// Nothing is lent any more.
+    /// Makes every change that needs a loan fail from now on.
     pub fn close(&mut self) {
         self.is_closed = true;
     }

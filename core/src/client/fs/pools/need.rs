@@ -1,49 +1,46 @@
-//! Who needs something of a pool that has none, and which answer of the server says that there is
-//! none.
+//! Waiters on an empty pool, and the loan refusal that makes each of them fail.
 //!
 //! # Invariants
 //!
-//! * A refusal is for those who were waiting when the request was made that it answers. Who comes
-//!   later has a request made for itself: what is free may be more by then.
-//! * Who has taken much of what there was, and needs more, is refused first: it gives back what it
-//!   has, and others may need no more than that.
-//!
-//! What this module deliberately doesn't know: requests, and what is needed.
+//! * A refusal applies only to tasks that were waiting when the refused request was sent. A later
+//!   task gets a new request, because space may have been freed since.
+//! * Tasks that hold a partial allocation (`holders`) fail first. They free their blocks, which may
+//!   be enough for the others.
 
 use crate::mutant::{Mutant, is_active};
 
-/// One of two sorts of those who need something.
+/// One of the two classes of waiters.
 #[derive(Debug, Clone, Copy, Default)]
 struct Waiting {
-    /// The last request that was made before the last of them came to wait.
+    /// The last request sent before the newest waiter arrived.
     since: Option<u64>,
-    /// The last one that was refused to them.
+    /// The last request that was refused for this class.
     refused: u64,
 }
 
 impl Waiting {
-    /// Whether some of them wait for a request that has not been answered.
+    /// Whether a waiter still needs the answer to a request.
     fn is_unanswered(&self) -> bool {
         self.since.is_some_and(|since| since >= self.refused)
     }
 }
 
-/// How somebody came to wait: kept by the task until it has what it needs.
+/// The request count when a task started to wait. The task keeps it until it is served.
 pub type Since = Option<u64>;
 
-/// See the module.
+/// The waiters of one pool.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Need {
-    /// Requests made so far.
+    /// Number of loan requests sent.
     made: u64,
-    /// Those who give back what they have if they can't have all.
+    /// Tasks that free their partial allocation if they fail.
     holders: Waiting,
     others: Waiting,
 }
 
 impl Need {
-    /// Somebody needs something and finds none: says whether there is none for it. `holds`: it
-    /// gives back what it has when it hears that.
+    /// Registers a task that found the pool empty. Returns whether it must fail. `holds` means that
+    /// the task frees its allocation if it fails.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
         let came = *since.get_or_insert(self.made);
         let of = if holds { &mut self.holders } else { &mut self.others };
@@ -55,24 +52,24 @@ impl Need {
         false
     }
 
-    /// Whether somebody waits for something since the last was lent.
+    /// Whether a task has started to wait since the last loan.
     #[must_use]
     pub fn is_there(&self) -> bool {
         self.holders.since.is_some() || self.others.since.is_some()
     }
 
-    /// Whether a request is to be made for somebody.
+    /// Whether a waiter needs a loan request.
     #[must_use]
     pub fn is_unanswered(&self) -> bool {
         self.holders.is_unanswered() || self.others.is_unanswered()
     }
 
-    /// A request is made.
+    /// Records that a loan request was sent.
     pub fn on_asked(&mut self) {
         self.made += 1;
     }
 
-    /// The last request was refused: there is nothing.
+    /// Records that the last request was refused.
     pub fn refuse(&mut self) {
         let gives_back = self.holders.since.take().is_some_and(|since| since < self.made);
         self.holders.refused = self.made;
@@ -81,7 +78,7 @@ impl Need {
         }
     }
 
-    /// Something was lent: who still needs more says so again.
+    /// Records a loan. Tasks that still need more register again.
     pub fn on_lent(&mut self) {
         (self.holders.since, self.others.since) = (None, None);
     }
@@ -92,8 +89,8 @@ mod tests {
     use super::*;
     use crate::mutant::activate;
 
-    /// Somebody needs little, is refused, and comes again when something was freed.
-    fn comes_again() -> bool {
+    /// Whether a task that arrives after a refusal is wrongly failed, or gets no new request.
+    fn late_waiter_fails() -> bool {
         let mut need = Need::default();
         let mut early = None;
         assert!(!need.want(&mut early, false) && need.is_unanswered());
@@ -106,23 +103,23 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_for_those_who_waited_for_it() {
-        assert!(!comes_again());
+    fn refusal_applied_to_later_waiters_caught() {
+        assert!(!late_waiter_fails());
         activate(Some(Mutant::RefusalRemembered));
-        let is_noticed = comes_again();
+        let is_caught = late_waiter_fails();
         activate(None);
-        assert!(is_noticed);
+        assert!(is_caught);
     }
 
     #[test]
-    fn who_holds_much_is_refused_first() {
+    fn holder_of_partial_allocation_fails_first() {
         let (mut need, mut large, mut small) = (Need::default(), None, None);
         assert!(!need.want(&mut large, true) && !need.want(&mut small, false));
         need.on_asked();
         need.refuse();
         assert!(need.want(&mut large, true) && !need.want(&mut small, false));
         assert!(need.is_unanswered());
-        // What that gave back was not enough.
+        // The blocks that the holder freed were not enough.
         need.on_asked();
         need.refuse();
         assert!(need.want(&mut small, false));
@@ -130,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_under_way_says_nothing_to_who_came_later() {
+    fn refusal_of_earlier_request_does_not_fail_waiter() {
         let (mut need, mut since) = (Need::default(), None);
         need.on_asked();
         assert!(!need.want(&mut since, false));
@@ -138,7 +135,7 @@ mod tests {
         assert!(!need.want(&mut since, false) && need.is_unanswered());
         need.on_asked();
         need.on_lent();
-        // It was little, and others have it.
+        // The loan was small, and other tasks took it.
         assert!(!need.want(&mut since, false) && need.is_unanswered());
     }
 }
