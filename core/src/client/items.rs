@@ -1,30 +1,32 @@
-//! The item cache: what a mount knows of the items under its locks, and what it has changed.
+//! The item cache: the clean and dirty items that a client holds under its locks.
 //!
-//! An item is a 27-byte key and a value of up to 544 bytes. The cache knows an item because it
-//! holds it, and knows that there is *no* item where a *known range* covers the key, or, in a large
-//! directory, where no entry of that name has left a trace (see `ghosts`); about anything else it
-//! answers [`Miss`], the node reads that part of the log-structured tree, hands it over as a
-//! *fill*, and runs the operation again.
+//! An item is a 27-byte key and a value of up to 544 bytes. A lookup finds the item if it is
+//! cached. It finds that there is *no* item if a *known range* covers the key or, in a large
+//! directory, if the name is not in the filter of evicted names (see `evicted_names`). Otherwise it
+//! returns [`Miss`]; the node then reads that part of the LSM tree into the cache (a *fill*) and
+//! runs the operation again.
+//!
+//! The cache does not know about locks: the caller accesses only keys that its locks cover. Keys
+//! and values are opaque, except that directory entry keys are recognized.
 //!
 //! # Invariants
 //!
 //! * A key inside a known range has an item exactly if the cache holds one that is not a tombstone.
-//!   An item outside every range (its range was forgotten) is as good as one inside.
-//! * What is cached wins over what is filled in, and so does what is known to be absent.
-//! * No fill brings back what the cache knew better before it forgot: one whose root is older than
-//!   a transaction with one of its keys, or that was begun before its keys were invalidated, ends
-//!   as [`FillEnd::Stale`].
-//! * A *blind* item, changed under a lock that only lets write, lies outside every range, answers
-//!   no question, and leaves the cache when it is durable.
-//! * A changed item stays dirty until the snapshot that took it is durable, whatever happens to
-//!   that snapshot, and only clean items are evicted.
-//! * A change is planned (it may stop, and has changed nothing) and then applied (it can't stop).
-//!   Nothing but [`plan`](ItemCache::plan), [`reserve`](ItemCache::reserve), fills and
-//!   [`shrink`](ItemCache::shrink) evicts.
-//! * Clean items can always make room for a fill, and, while the dirty budget lasts, for a change:
-//!   see [`Limits::validate`].
+//!   An item outside every range (its range was evicted) is still valid.
+//! * A fill never overrides a cached item or a known absence.
+//! * A fill never restores an outdated item. It ends as [`FillEnd::Stale`] if its root is older
+//!   than a transaction that wrote one of its keys, or if its keys were invalidated after it began.
+//! * A *blind* item, written under a write-only lock, lies outside every range, is invisible to
+//!   lookups, and leaves the cache when it is durable.
+//! * A changed item stays dirty until a snapshot that contains it is durable. Only clean items are
+//!   evicted.
+//! * A change is first planned, which may stop and modifies nothing, and then applied, which cannot
+//!   stop. Only [`plan`](ItemCache::plan), [`reserve`](ItemCache::reserve), fills and
+//!   [`shrink`](ItemCache::shrink) evict.
+//! * Evicting clean items can always make room for a fill and, within the dirty budget, for a
+//!   change: see [`Limits::validate`].
 //!
-//! # An item
+//! # Item states
 //!
 //! ```text
 //!            create, blind change
@@ -38,13 +40,9 @@
 //!      +-- the same for tombstones and blind items ------------------------------+
 //! ```
 //!
-//! *Persistent* means that the item may exist in a run, so that its deletion leaves a tombstone; an
-//! item is so from the moment a snapshot, or the journal, has copied it. See [`snapshot`] for why
-//! one version of an item is enough while a snapshot is in flight.
-//!
-//! What this module deliberately doesn't know: locks (the caller asks only for what its lock
-//! allows), the meaning of keys and values (but which keys are entries of directories), runs, the
-//! server, and who waits for what.
+//! A *persistent* item may exist in a run, so deleting it leaves a tombstone. An item becomes
+//! persistent when a snapshot or the journal copies it. See [`snapshot`] for why one version of an
+//! item is enough while a snapshot is in flight.
 
 pub mod change;
 mod evict;
@@ -81,39 +79,39 @@ use snapshot::Phase;
 use unlogged::Unlogged;
 use values::{Values, chunks_of};
 
-/// Changed while the open generation was an even one, and not durable since.
+/// Changed in an even generation, and not durable yet.
 const DIRTY_EVEN: u8 = 1 << 0;
 /// The same for odd generations.
 const DIRTY_ODD: u8 = 1 << 1;
-/// The item is deleted, which has to be written.
+/// The item is deleted, and the deletion is not durable yet.
 const TOMBSTONE: u8 = 1 << 2;
-/// Changed without being known.
+/// Written without being read, under a write-only lock.
 const BLIND: u8 = 1 << 3;
 /// The key may have an item in a run.
 const PERSISTENT: u8 = 1 << 4;
 /// On the protected list, while clean.
 const PROTECTED: u8 = 1 << 5;
-/// Changed since the journal last asked.
+/// Changed since the last `take_unlogged`.
 const UNLOGGED: u8 = 1 << 6;
 
 const DIRTY: u8 = DIRTY_EVEN | DIRTY_ODD;
 
-/// Marks of the index, beside the two of dirty items: the item exists and answers questions.
+/// Index marks, in addition to the two dirty bits: the item exists and is visible to lookups.
 const LIVE: u8 = 1 << 2;
 /// The item is blind.
-const UNSEEN: u8 = 1 << 3;
+const HIDDEN: u8 = 1 << 3;
 /// Any item.
 const ANY: u8 = 1 << 4;
 
 /// The marks of an item with these flags.
 fn marks(flags: u8) -> u8 {
-    let unseen = if flags & BLIND == 0 { 0 } else { UNSEEN };
+    let unseen = if flags & BLIND == 0 { 0 } else { HIDDEN };
     let live = if flags & (BLIND | TOMBSTONE) == 0 { LIVE } else { 0 };
     flags & DIRTY | unseen | live | ANY
 }
 
-/// For so many known ranges there is room to follow one directory.
-const FOLLOWED_PART: u32 = 8;
+/// One directory can be tracked in the evicted name filter per this many known ranges.
+const RANGES_PER_TRACKED_DIR: u32 = 8;
 
 /// An item, or a free slot.
 #[derive(Debug, Clone, Copy)]
@@ -121,17 +119,17 @@ struct Slot {
     key: Key,
     flags: u8,
     len: u16,
-    /// First chunk of the value; in a free slot the next free one.
+    /// The first chunk of the value; in a free slot, the next free slot.
     head: u32,
 }
 
-/// The cache can't say: no known range has the key.
+/// A cache miss: no known range covers the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Miss {
-    /// The key that must become known.
+    /// The key to fill.
     pub at: Key,
-    /// All the unknown keys around it. What of them is worth to be filled in along with it, within
-    /// the caller's lock, is the caller's choice.
+    /// All unknown keys around it. The caller chooses how many of them to fill too, within its
+    /// lock.
     pub gap: Range,
 }
 
@@ -144,32 +142,32 @@ pub struct Item<'a> {
     pub value: Value<'a>,
 }
 
-/// What happened so far.
+/// Cumulative statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Questions answered with an item.
+    /// Lookups that found an item.
     pub hits: u64,
-    /// Questions answered with "there is none".
+    /// Lookups that found the key absent.
     pub negative_hits: u64,
-    /// Of these, those that no known range answered, but the traces of evicted entries.
+    /// Negative hits answered by the evicted name filter instead of a known range.
     pub ghost_hits: u64,
-    /// Questions that needed a fill.
+    /// Lookups that needed a fill.
     pub misses: u64,
-    /// Fills that ended by covering all of their keys.
+    /// Fills that completed.
     pub fills: u64,
-    /// Fills thrown away because they had become too old.
+    /// Fills discarded as stale.
     pub fills_stale: u64,
     /// Items that fills have added.
     pub items_filled: u64,
-    /// Items that fills have brought and that were better known already.
+    /// Filled items ignored because the cache already knew the key.
     pub items_refused: u64,
     /// Clean items evicted.
     pub items_evicted: u64,
     /// Items dropped by invalidation.
     pub items_invalidated: u64,
-    /// Known ranges forgotten for want of slots.
+    /// Known ranges evicted for lack of slots.
     pub ranges_forgotten: u64,
-    /// Changes applied.
+    /// Edits applied.
     pub edits: u64,
     /// Snapshots that became durable.
     pub snapshots: u64,
@@ -177,20 +175,20 @@ pub struct Counters {
     pub snapshots_failed: u64,
 }
 
-/// How much of the cache is in use.
+/// Current usage of the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// Items, clean and dirty, tombstones too.
+    /// Clean and dirty items, including tombstones.
     pub items: u32,
-    /// Chunks of 64 bytes in values.
+    /// 64-byte value chunks.
     pub chunks: u32,
-    /// Items that are dirty, or were and still wait for [`ItemCache::step`].
+    /// Dirty items, including durable ones that [`ItemCache::step`] has not processed yet.
     pub dirty_items: u32,
     /// Chunks in their values.
     pub dirty_chunks: u32,
     /// Known ranges.
     pub ranges: u32,
-    /// Fills begun and not ended.
+    /// Fills in progress.
     pub fills: u32,
 }
 
@@ -207,25 +205,25 @@ pub struct ItemCache<'m> {
     ghosts: Ghosts<'m>,
     fills: Fills<'m>,
     unlogged: Unlogged<'m>,
-    /// Clean items that nobody asked for since they came, or not recently.
+    /// Clean items that have not been used since they were filled, or not recently.
     probation: List,
-    /// Clean items that were asked for.
+    /// Recently used clean items.
     protected: List,
     dirty_items: u32,
     dirty_chunks: u32,
-    /// How many of each may be dirty: see [`narrow`](Self::narrow).
+    /// The current limits on dirty items and chunks: see [`narrow`](Self::narrow).
     dirty_max: (u32, u32),
-    /// The generation that changes belong to now.
+    /// The generation of new changes.
     open: Generation,
     phase: Phase,
-    /// Fills of an older root are refused.
+    /// Fills from an older root are refused.
     root_min: CommitNo,
     counters: Counters,
     chaos: Option<Chaos>,
 }
 
 impl<'m> ItemCache<'m> {
-    /// Carves an empty cache. The limits must be valid.
+    /// Allocates an empty cache from the arena. The limits must be valid.
     pub fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<ItemCache<'m>, ArenaFull> {
         assert!(limits.validate().is_ok());
         Ok(ItemCache {
@@ -242,7 +240,7 @@ impl<'m> ItemCache<'m> {
             free_count: limits.items,
             values: Values::carve(arena, limits.chunks)?,
             ranges: Ranges::carve(arena, limits.ranges)?,
-            ghosts: Ghosts::carve(arena, limits.ghosts, limits.ranges / FOLLOWED_PART)?,
+            ghosts: Ghosts::carve(arena, limits.ghosts, limits.ranges / RANGES_PER_TRACKED_DIR)?,
             fills: Fills::carve(arena, limits.fills)?,
             unlogged: Unlogged::carve(arena)?,
             probation: List::EMPTY,
@@ -258,19 +256,18 @@ impl<'m> ItemCache<'m> {
         })
     }
 
-    /// Evicts items now and then although there is room, from now on: what a small cache does in a
-    /// large volume.
+    /// Injects random evictions from now on, to simulate a small cache on a large volume.
     pub fn inject(&mut self, chaos: Chaos) {
         self.chaos = Some(chaos);
     }
 
-    /// What happened so far.
+    /// Cumulative statistics.
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters { ranges_forgotten: self.ranges.forgotten(), ..self.counters }
     }
 
-    /// How much is in use.
+    /// Current usage.
     #[must_use]
     pub fn usage(&self) -> Usage {
         Usage {
@@ -283,7 +280,7 @@ impl<'m> ItemCache<'m> {
         }
     }
 
-    /// The value of the item of this key, or none if there is no such item.
+    /// The value of the item with this key, or `None` if there is no such item.
     pub fn lookup(&mut self, key: &Key) -> Result<Option<Value<'_>>, Miss> {
         let Some(id) = self.find(key) else {
             self.known_absent(key)?;
@@ -343,12 +340,11 @@ impl<'m> ItemCache<'m> {
         Ok(self.answer(found))
     }
 
-    /// Drops everything known about the keys of a range, of which no item may be dirty: the lock
-    /// that protected them is being given up. Fills of these keys that were begun before become
-    /// stale.
+    /// Drops all items and known ranges in `range`, before its lock is released. No item in it may
+    /// be dirty. Fills of these keys that are in progress become stale.
     ///
-    /// At most `work` items are dropped; call it again with the same range until it says
-    /// [`More::No`]. Meanwhile nobody may ask for these keys.
+    /// Drops at most `work` items; call it again with the same range until it returns [`More::No`].
+    /// These keys must not be accessed meanwhile.
     pub fn invalidate(&mut self, range: &Range, work: u32) -> More {
         self.expire_fills(range);
         self.ranges.subtract(range);
@@ -358,7 +354,7 @@ impl<'m> ItemCache<'m> {
                 return More::No;
             };
             self.leave_snapshot(&entry);
-            // A tombstone is gone by now.
+            // `leave_snapshot` has freed the item if it was a tombstone.
             if self.index.find(&entry.key).is_some() {
                 let flags = self.slots[entry.id as usize].flags;
                 assert!(flags & DIRTY == 0, "invalidated while dirty");
@@ -372,9 +368,9 @@ impl<'m> ItemCache<'m> {
         }
     }
 
-    /// Notes that this root exists, from a lock grant or whatever else tells of one: fills begun
-    /// from now on must not read an older one. A grant's root must be noted before the first fill
-    /// under that lock, because another mount's changes are in it.
+    /// Records that this root exists: later fills must not read an older one. The root of a lock
+    /// grant must be recorded before the first fill under that lock, because it contains the
+    /// previous holder's changes.
     pub fn note_root(&mut self, root: CommitNo) {
         self.root_min = self.root_min.max(root);
     }
@@ -383,9 +379,9 @@ impl<'m> ItemCache<'m> {
         self.index.ceil(&range.first, marks).filter(|entry| entry.key <= range.last)
     }
 
-    /// The slot of an item that answers questions.
+    /// The slot of an item that is not blind.
     fn find(&mut self, key: &Key) -> Option<u32> {
-        self.index.find(key).filter(|entry| entry.marks & UNSEEN == 0).map(|entry| entry.id)
+        self.index.find(key).filter(|entry| entry.marks & HIDDEN == 0).map(|entry| entry.id)
     }
 
     fn value(&self, id: u32) -> Value<'_> {
@@ -408,7 +404,7 @@ impl<'m> ItemCache<'m> {
         Miss { at, gap: self.ranges.gap(&at) }
     }
 
-    /// Whether a key without an item is known to have none.
+    /// Succeeds if an uncached key is known to be absent.
     fn known_absent(&mut self, key: &Key) -> Result<(), Miss> {
         let Some(range) = self.ranges.touch(key) else {
             if self.denied(key, key) {
@@ -422,17 +418,16 @@ impl<'m> ItemCache<'m> {
         Ok(())
     }
 
-    /// Whether there are no items from one key to another but those in the cache, although no known
-    /// range says so.
+    /// Whether the evicted name filter proves that all items in `first..=last` are cached.
     fn denied(&mut self, first: &Key, last: &Key) -> bool {
         let denied = self.ghosts.deny(first, last);
         self.counters.ghost_hits += u64::from(denied);
         denied
     }
 
-    /// Marks a neighbour of an absent key as used. A window of evicted items takes from the range
-    /// what lies between two of them, or between one and the range's end, so it can't reach the
-    /// absent key past this neighbour.
+    /// Marks a neighbour of an absent key as used, to keep the key known. An eviction removes from
+    /// a range only the keys between two evicted items, or between one and the end of the range, so
+    /// it cannot reach the absent key past this neighbour.
     fn touch_neighbour(&mut self, key: &Key, range: &Range) {
         let (before, after) = self.index.around(key);
         let before = before.filter(|entry| entry.key >= range.first);
@@ -442,7 +437,7 @@ impl<'m> ItemCache<'m> {
         }
     }
 
-    /// A slot for a new item, which is on no list and not in the index yet.
+    /// Allocates and indexes a slot for a new item, which is on no LRU list yet.
     fn new_slot(&mut self, key: &Key, flags: u8, value: &[u8]) -> u32 {
         let id = self.free;
         let head = self.values.store(value);
@@ -454,7 +449,7 @@ impl<'m> ItemCache<'m> {
         id
     }
 
-    /// Removes the item of this key, which is on no list.
+    /// Frees an item that is on no LRU list.
     fn free_slot(&mut self, key: &Key, id: u32) {
         self.index.remove(key).expect("every item is in the index");
         let slot = &mut self.slots[id as usize];
@@ -464,7 +459,7 @@ impl<'m> ItemCache<'m> {
         self.free_count += 1;
     }
 
-    /// Removes the clean item of this key.
+    /// Removes a clean item.
     fn drop_item(&mut self, key: &Key, id: u32) {
         match self.slots[id as usize].flags & PROTECTED {
             0 => self.probation.remove(self.links, id),
@@ -473,7 +468,7 @@ impl<'m> ItemCache<'m> {
         self.free_slot(key, id);
     }
 
-    /// Chunks of an item's value.
+    /// Number of chunks in an item's value.
     fn chunks(&self, id: u32) -> u32 {
         chunks_of(usize::from(self.slots[id as usize].len))
     }

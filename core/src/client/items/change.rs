@@ -1,4 +1,4 @@
-//! Changes of items: several at once, planned and then applied.
+//! Atomic changes of several items: plan, then apply.
 //!
 //! ```text
 //!   plan(edits) --> Err(Stop::Wait): park, run the operation again from the top
@@ -6,8 +6,8 @@
 //!               --> Ok(Plan) --> apply(plan, edits)
 //! ```
 //!
-//! An operation that changes other things too plans them all first. Between plan and apply nothing
-//! else may happen to the cache; both are within one call of the node.
+//! An operation that also changes other state plans everything first. Nothing else may touch the
+//! cache between plan and apply; both happen within one call of the node.
 
 use super::fill::one_key;
 use super::snapshot::Phase;
@@ -16,7 +16,7 @@ use super::{BLIND, DIRTY, ItemCache, Key, Miss, Needs, PERSISTENT, PROTECTED, TO
 use crate::block::Chaos;
 use crate::error::Error;
 
-/// One change of one item.
+/// An edit of one item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Edit<'a> {
     /// Adds an item that must not exist. The key must be known.
@@ -26,7 +26,7 @@ pub enum Edit<'a> {
         /// Its value.
         value: &'a [u8],
     },
-    /// Gives an item that must exist another value.
+    /// Replaces the value of an item that must exist.
     Replace {
         /// Its key.
         key: Key,
@@ -38,8 +38,8 @@ pub enum Edit<'a> {
         /// Its key.
         key: Key,
     },
-    /// Writes an item whether or not there is one, without knowing, under a lock that only lets
-    /// write. The key must be in no known range.
+    /// Writes an item without reading it, under a write-only lock. The key must be in no known
+    /// range.
     CreateBlind {
         /// Its key.
         key: Key,
@@ -54,7 +54,7 @@ pub enum Edit<'a> {
 }
 
 impl<'a> Edit<'a> {
-    /// The value written, if one is.
+    /// The value that the edit writes, if any.
     #[must_use]
     pub fn value(&self) -> Option<&'a [u8]> {
         match self {
@@ -67,7 +67,7 @@ impl<'a> Edit<'a> {
 }
 
 impl Needs {
-    /// What these edits need.
+    /// The space that these edits need.
     #[must_use]
     pub fn of(edits: &[Edit<'_>]) -> Needs {
         edits.iter().fold(Needs::default(), |needs, edit| {
@@ -78,23 +78,24 @@ impl Needs {
     }
 }
 
-/// What an operation waits for.
+/// The event that an operation waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     /// A fill of the missing key.
     Fill(Miss),
-    /// A snapshot to become durable, to be begun if none is in flight: the dirty budget is used up.
+    /// A snapshot to become durable, because the dirty budget is used up. The caller starts one if
+    /// none is in flight.
     Durable,
-    /// The end of the copying for a snapshot. Changes wait for it, questions don't.
+    /// The end of a snapshot's copy phase. Changes wait for it; lookups do not.
     Snapshot,
 }
 
-/// Why an operation stopped.
+/// The reason why an operation stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// Run it again from the top when this has happened.
+    /// Run the operation again from the start after this event.
     Wait(Wait),
-    /// It can't be done: [`Error::Exists`] or [`Error::NotFound`].
+    /// The change is impossible: [`Error::Exists`] or [`Error::NotFound`].
     Fail(Error),
 }
 
@@ -110,7 +111,7 @@ impl From<Wait> for Stop {
     }
 }
 
-/// Edits that can be applied now.
+/// Proof that a list of edits can be applied now.
 #[derive(Debug)]
 #[must_use]
 pub struct Plan {
@@ -118,13 +119,12 @@ pub struct Plan {
 }
 
 impl ItemCache<'_> {
-    /// Makes room for a change of this size, which must be at most [`Limits::change`]. Holds until
-    /// the next change or fill.
+    /// Makes room for a change of this size, at most [`Limits::change`]. The room lasts until the
+    /// next change or fill.
     ///
-    /// Clean items may be evicted for it. Which ones is a matter of use, so that those an operation
-    /// has just looked at are the last; but what its edits need is checked afterwards, by
-    /// [`plan`](Self::plan). The work is one eviction for each item needed, and more where the
-    /// items evicted have shorter values: as many as have been filled in, over time.
+    /// This may evict clean items, in LRU order, so those that an operation has just read go last;
+    /// [`plan`](Self::plan) checks the edits' preconditions afterwards. It takes one eviction per
+    /// item needed, or more if the evicted values are shorter; amortized, one per item filled.
     ///
     /// [`Limits::change`]: super::Limits::change
     pub fn reserve(&mut self, needs: Needs) -> Result<(), Wait> {
@@ -145,8 +145,7 @@ impl ItemCache<'_> {
         Ok(())
     }
 
-    /// Lets no more items and chunks be dirty than this, or than the limits say. Whether that is
-    /// more than before.
+    /// Sets the dirty budget, capped by the limits. Returns whether it has grown.
     pub fn narrow(&mut self, items: u32, chunks: u32) -> bool {
         let limits = &self.limits;
         let items = items.min(limits.dirty_items);
@@ -155,14 +154,13 @@ impl ItemCache<'_> {
         items > before.0 || chunks > before.1
     }
 
-    /// How many items and chunks may be dirty.
+    /// The dirty budget, in items and chunks.
     #[must_use]
     pub fn dirty_max(&self) -> (u32, u32) {
         self.dirty_max
     }
 
-    /// Makes sure that these edits can be applied, all of them, in this order. Their keys must
-    /// differ.
+    /// Checks that all these edits can be applied in order. Their keys must differ.
     pub fn plan(&mut self, edits: &[Edit<'_>]) -> Result<Plan, Stop> {
         let needs = Needs::of(edits);
         self.reserve(needs)?;
@@ -184,7 +182,7 @@ impl ItemCache<'_> {
     /// Applies the edits that were planned.
     #[expect(clippy::needless_pass_by_value, reason = "a plan is used once")]
     pub fn apply(&mut self, plan: Plan, edits: &[Edit<'_>]) {
-        assert!(plan.needs == Needs::of(edits), "planned were other edits");
+        assert!(plan.needs == Needs::of(edits), "the edits differ from the plan");
         for edit in edits {
             match edit {
                 Edit::Create { key, value } => self.create(key, value),
@@ -211,7 +209,10 @@ impl ItemCache<'_> {
     fn create(&mut self, key: &Key, value: &[u8]) {
         match self.find(key) {
             Some(id) => {
-                assert!(self.slots[id as usize].flags & TOMBSTONE != 0, "it exists");
+                assert!(
+                    self.slots[id as usize].flags & TOMBSTONE != 0,
+                    "a created item must not exist"
+                );
                 self.rewrite(id, Some(value));
             }
             None => {
@@ -227,21 +228,21 @@ impl ItemCache<'_> {
             self.rewrite(id, None);
             return;
         }
-        // It never left this cache, and its range says that there is no other.
-        assert!(slot.flags & DIRTY != 0, "an item that is nowhere else is dirty");
+        // The item never left this cache, and no run has an older version: no tombstone is needed.
+        assert!(slot.flags & DIRTY != 0, "a non-persistent item is dirty");
         self.dirty_items -= 1;
         self.dirty_chunks -= self.chunks(id);
         self.free_slot(key, id);
     }
 
     fn write_blind(&mut self, key: &Key, value: Option<&[u8]>) {
-        assert!(self.ranges.find(key).is_none(), "a blind change of what is known");
-        // A fill of this key would have begun under another lock.
+        assert!(self.ranges.find(key).is_none(), "blind edit of a known key");
+        // Any fill of this key began under an earlier lock.
         self.expire_fills(&one_key(key));
         match self.index.find(key) {
             Some(entry) => {
                 let flags = self.slots[entry.id as usize].flags;
-                assert!(flags & BLIND != 0, "a blind change of what is known");
+                assert!(flags & BLIND != 0, "blind edit of a known key");
                 self.rewrite(entry.id, value);
             }
             None => {
@@ -258,7 +259,7 @@ impl ItemCache<'_> {
         self.note_unlogged(id);
     }
 
-    /// Gives an item another value, or makes it a tombstone.
+    /// Replaces an item's value, or makes it a tombstone.
     fn rewrite(&mut self, id: u32, value: Option<&[u8]>) {
         let old_chunks = self.chunks(id);
         let slot = &mut self.slots[id as usize];

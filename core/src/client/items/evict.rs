@@ -1,42 +1,41 @@
-//! Eviction: which clean items make room, and what becomes of the known ranges.
+//! Eviction of clean items, and its effect on known ranges.
 //!
-//! Clean items stand on two lists in order of use. What a fill brings along is on *probation*; what
-//! an operation asks for is *protected*. The victim is the oldest on probation, or the oldest
-//! protected one when there is none, so a long scan pushes out its own leftovers before the items
-//! that are used (segmented LRU: Karedla, Love, Wherry 1994).
+//! Clean items are on two LRU lists. Filled items start on *probation*; items that an operation
+//! uses are *protected*. The victim is the oldest item on probation, or else the oldest protected
+//! one, so a long scan evicts its own items before the working set (segmented LRU: Karedla, Love,
+//! Wherry 1994).
 //!
-//! A victim inside a known range takes clean neighbours with it, because each hole in a range costs
-//! a range. Taking only what lies between the first and the last of the window, and going to the
-//! range's end only if no item is left there, keeps the rest of the range known.
+//! A victim inside a known range is evicted with a *window* of clean neighbours, because each hole
+//! in a range costs a range slot. The hole spans only the keys from the window's first item to its
+//! last, and extends to the end of the range only if no item is left there. The rest of the range
+//! stays known.
 //!
-//! A hole among the entries of a large directory would be the first of many: such a directory is
-//! followed from then on, and none of its entries are in known ranges any more. See [`ghosts`].
+//! A hole among the entries of a large directory would be the first of many. Such a directory is
+//! tracked in [`evicted_names`] from then on, and its entries are removed from the known ranges.
 //!
-//! [`ghosts`]: super::evicted_names
+//! [`evicted_names`]: super::evicted_names
 //!
 //! # Invariants
 //!
-//! * Dirty items are on no list; they and protected ones end a window.
-//! * One eviction removes at least one item and looks at no more than [`WINDOW`] in each direction,
-//!   and then one.
-//! * A window in the middle of a range splits it only into slots there are: the range used longest
-//!   ago gives its slot, and its items, which stay, become items outside every range.
+//! * Dirty items are on no list. A dirty or protected item ends a window.
+//! * An eviction removes at least one item, and examines at most [`WINDOW`] + 1 in each direction.
+//! * Splitting a range never exceeds the range slots: the least recently used range is evicted, and
+//!   its items stay cached outside every range.
 
 use super::index::Entry;
 use super::key::{predecessor, successor};
 use super::ranges::Range;
 use super::{ANY, DIRTY, ItemCache, Key, More, PROTECTED};
 
-/// Neighbours taken on each side of a victim, at most.
+/// Maximum number of neighbours evicted on each side of a victim.
 const WINDOW: u32 = 16;
 
-/// A window is at most this part of the clean items, so that a small cache doesn't lose at once
-/// what was just filled in.
+/// Limits a window to this fraction (1/n) of the clean items, so that a small cache does not lose
+/// freshly filled items at once.
 const WINDOW_PART: u32 = 64;
 
 impl ItemCache<'_> {
-    /// Makes room ahead of need, so that changes and fills find it: evicts until a change of the
-    /// largest size fits, in at most `work` evictions.
+    /// Evicts in the background, at most `work` times, until the largest change fits.
     pub fn shrink(&mut self, work: u32) -> More {
         let change = self.limits.change;
         for _ in 0..work {
@@ -47,10 +46,10 @@ impl ItemCache<'_> {
         More::Yes
     }
 
-    /// Evicts until this much is free. The caller knows that there are enough clean items.
+    /// Evicts until this much is free. The caller guarantees that there are enough clean items.
     pub(super) fn make_room(&mut self, items: u32, chunks: u32) {
         while !self.has_room(items, chunks) {
-            assert!(self.evict(), "what is neither free nor dirty is clean");
+            assert!(self.evict(), "the limits leave enough clean items");
         }
     }
 
@@ -58,7 +57,7 @@ impl ItemCache<'_> {
         self.free_count >= items && self.values.free_count() >= chunks
     }
 
-    /// Counts a clean item as used now.
+    /// Marks a clean item as recently used.
     pub(super) fn touch(&mut self, id: u32) {
         let slot = &mut self.slots[id as usize];
         if slot.flags & DIRTY != 0 {
@@ -71,7 +70,8 @@ impl ItemCache<'_> {
         slot.flags |= PROTECTED;
         self.probation.remove(self.links, id);
         self.protected.push_back(self.links, id);
-        // The rest is for newcomers. Limits leave an operation enough of this share.
+        // A quarter is left for probation. The limits ensure that the rest holds one operation's
+        // items.
         if self.protected.len() > self.limits.clean_items() / 4 * 3 {
             let oldest = self.protected.front().expect("it is not empty");
             self.protected.remove(self.links, oldest);
@@ -80,7 +80,7 @@ impl ItemCache<'_> {
         }
     }
 
-    /// Evicts something, unless all is dirty or free.
+    /// Evicts one victim and its window. Returns false if there is no clean item.
     pub(super) fn evict(&mut self) -> bool {
         let Some(victim) = self.probation.front().or(self.protected.front()) else {
             return false;
@@ -95,8 +95,8 @@ impl ItemCache<'_> {
         let (last, bound_last) = self.window_last(&key, &range);
         let hole = Range { first: bound_first, last: bound_last };
         let is_inside = hole == Range { first, last };
-        let followed = if is_inside { self.ghosts.follow(&range, &hole) } else { None };
-        self.ranges.subtract(&followed.unwrap_or(hole));
+        let tracked = if is_inside { self.ghosts.follow(&range, &hole) } else { None };
+        self.ranges.subtract(&tracked.unwrap_or(hole));
         let mut item = (key, victim);
         if first < last {
             item = self.item_from(&first);
@@ -116,7 +116,7 @@ impl ItemCache<'_> {
         self.counters.items_evicted += 1;
     }
 
-    /// The first item of what is left of a window, from this key on.
+    /// The first remaining item of a window, from this key on.
     fn item_from(&mut self, key: &Key) -> (Key, u32) {
         let entry = self.index.ceil(key, ANY).expect("a window ends with an item");
         (entry.key, entry.id)
@@ -126,7 +126,7 @@ impl ItemCache<'_> {
         (self.limits.clean_items() / WINDOW_PART).min(WINDOW)
     }
 
-    /// Goes down from a victim: the first item of its window, and the first key to forget.
+    /// Searches down from a victim. Returns its window's first item and the first key of the hole.
     fn window_first(&mut self, key: &Key, range: &Range) -> (Key, Key) {
         let mut first = *key;
         for taken in 0..=self.window_size() {
@@ -142,7 +142,7 @@ impl ItemCache<'_> {
         (first, first)
     }
 
-    /// Goes up from a victim: the last item of its window, and the last key to forget.
+    /// Searches up from a victim. Returns its window's last item and the last key of the hole.
     fn window_last(&mut self, key: &Key, range: &Range) -> (Key, Key) {
         let mut last = *key;
         for taken in 0..=self.window_size() {

@@ -1,70 +1,69 @@
-//! Fills: a stretch of keys read from the log-structured tree, brought in item by item.
+//! Cache fills: a key range read from the LSM tree and inserted item by item.
 //!
 //! ```text
 //!   fill_begin --> (fill_narrow, fill_renew) --> fill_item .. fill_item --> fill_end
 //!                     each may end it: FillEnd       fill_abort at any time
 //! ```
 //!
-//! Every item extends the known range up to its own key, so a fill that stops early has brought in
-//! a shorter stretch, never half of one.
+//! Each item extends the known range up to its own key, so a fill that stops early has completely
+//! filled a shorter range.
 //!
 //! # Invariants
 //!
-//! * A fill reads one root, from beginning to end, no older than any root noted when it begins.
-//! * When a snapshot becomes durable, fills of an older root that have yet to bring a key of it
-//!   become stale: once its items may leave the cache, nothing else would keep their old versions
-//!   out. The same goes for invalidated keys, whatever the root, because another mount may change
-//!   them before the fill comes to its end.
-//! * A key that is cached, or known to be absent, is not touched by a fill.
+//! * A fill reads a single root, no older than any root recorded when it begins.
+//! * When a snapshot becomes durable, fills from an older root that have yet to reach one of its
+//!   keys become stale: once its items can be evicted, nothing else would keep their old versions
+//!   out. Invalidating keys has the same effect for any root, because another client may change
+//!   them before the fill ends.
+//! * A fill does not touch a key that is cached or known to be absent.
 //!
 //! # Progress
 //!
-//! A stale fill is begun again with a newer root; if it was a long stretch, with the missing key
-//! alone. That one can't be overtaken again by this mount's snapshots: a key that is unknown has no
-//! dirty item.
+//! A stale fill is restarted with a newer root, for the missing key alone. This client's snapshots
+//! cannot make that fill stale again, because an unknown key has no dirty item.
 
 use super::key::{FIRST, successor};
 use super::values::{VALUE_BYTES_MAX, chunks_of};
-use super::{ItemCache, Key, PERSISTENT, Range, UNSEEN};
+use super::{HIDDEN, ItemCache, Key, PERSISTENT, Range};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::CommitNo;
 use crate::mutant::{Mutant, is_active};
 
-/// Names a fill, also after it has ended.
+/// The id of a fill. It is not reused after the fill ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FillId {
     slot: u32,
     generation: u64,
 }
 
-/// Why a fill can't begin.
+/// The reason why a fill cannot begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FillRefused {
     /// The root is older than this one, which is known to exist.
     OldRoot(CommitNo),
-    /// This fill is about to bring the missing key: wait for its end.
+    /// This fill already covers the missing key: wait for it to end.
     Running(FillId),
-    /// As many fills are running as there may be: wait for the end of any.
+    /// All fill slots are in use: wait for any fill to end.
     Busy,
 }
 
-/// Why a fill has ended before its time. What it has brought in until then is good.
+/// The reason why a fill ended early. The items inserted so far are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FillEnd {
-    /// What it would bring may be older than what the cache knew: begin again, with a newer root.
+    /// The remaining items may be outdated: restart with a newer root.
     Stale,
     /// The source is corrupt: keys out of order, or outside the fill's range.
     Order,
-    /// The source is corrupt: a value is longer than values are.
+    /// The source is corrupt: a value exceeds the maximum length.
     TooLong,
 }
 
-/// A stretch of keys being brought in.
+/// A fill in progress.
 #[derive(Debug, Clone, Copy)]
 struct Fill {
     generation: u64,
     state: State,
-    /// What it has yet to bring.
+    /// The keys that remain to be filled.
     rest: Range,
     /// The key that was missed.
     at: Key,
@@ -75,19 +74,19 @@ struct Fill {
 enum State {
     Free,
     Running,
-    /// All of its keys have been brought in, as the last item was the last key.
+    /// All keys are filled, because the last item had the range's last key.
     Complete,
     Stale,
 }
 
-/// All fills.
+/// The fill slots.
 pub(super) struct Fills<'m> {
     slots: &'m mut [Fill],
     active: u32,
 }
 
 impl<'m> Fills<'m> {
-    /// Carves room for `count` fills.
+    /// Allocates slots for `count` fills.
     pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Fills<'m>, ArenaFull> {
         let slots = arena.slice(count, |_| Fill {
             generation: 0,
@@ -99,7 +98,7 @@ impl<'m> Fills<'m> {
         Ok(Fills { slots, active: 0 })
     }
 
-    /// Fills begun and not ended.
+    /// Number of fills in progress.
     pub(super) fn active(&self) -> u32 {
         self.active
     }
@@ -128,9 +127,9 @@ pub(in crate::client) fn one_key(key: &Key) -> Range {
 }
 
 impl ItemCache<'_> {
-    /// Begins to fill `range`, for the sake of the key `at` in it, from the tree under `root`.
+    /// Begins to fill `range`, which contains the missed key `at`, from the tree under `root`.
     ///
-    /// No blind item may lie in the range: the lock lets read.
+    /// The range must contain no blind item: its lock allows reading.
     pub fn fill_begin(
         &mut self,
         range: &Range,
@@ -138,7 +137,7 @@ impl ItemCache<'_> {
         root: CommitNo,
     ) -> Result<FillId, FillRefused> {
         assert!(range.contains(at));
-        assert!(self.first_in(range, UNSEEN).is_none(), "a fill of blindly changed keys");
+        assert!(self.first_in(range, HIDDEN).is_none(), "fill of a range with blind items");
         if root < self.root_min && !is_active(Mutant::FillUnderOldRoot) {
             return Err(FillRefused::OldRoot(self.root_min));
         }
@@ -161,28 +160,28 @@ impl ItemCache<'_> {
         Ok(FillId { slot: slot as u32, generation })
     }
 
-    /// Gives up what of a fill lies outside `range`, which has the missing key. Only before its
-    /// first item: what comes first in the range is what comes first in the fill.
+    /// Restricts a fill to `range`, which contains the missed key. Allowed only before the first
+    /// item, because items arrive from the start of the range.
     pub fn fill_narrow(&mut self, id: FillId, range: &Range) -> Result<(), FillEnd> {
         let Some(rest) = self.fill_rest(id)? else { return Ok(()) };
-        let fill = self.fills.get(id).expect("it is running");
+        let fill = self.fills.get(id).expect("the fill is running");
         assert!(rest.contains(&fill.at) && range.contains(&fill.at));
         fill.rest = Range { first: rest.first.max(range.first), last: rest.last.min(range.last) };
         Ok(())
     }
 
-    /// Lets a fill read this root instead, from now on. Only before its first item. What has made
-    /// it stale until now has done so for good: the lock may have been given up.
+    /// Switches a fill to another root. Allowed only before the first item. A stale fill stays
+    /// stale, because its lock may have been released.
     pub fn fill_renew(&mut self, id: FillId, root: CommitNo) -> Result<(), FillEnd> {
         self.fill_rest(id)?;
         if root < self.root_min && !is_active(Mutant::FillUnderOldRoot) {
             return Err(self.fill_over(id, FillEnd::Stale));
         }
-        self.fills.get(id).expect("it has not ended").root = root;
+        self.fills.get(id).expect("the fill has not ended").root = root;
         Ok(())
     }
 
-    /// Brings in the next item, in the order of keys. There is none between it and the one before.
+    /// Inserts the next item in key order. No item exists between it and the previous one.
     pub fn fill_item(&mut self, id: FillId, key: &Key, value: &[u8]) -> Result<(), FillEnd> {
         let rest = self.fill_rest(id)?;
         let Some(rest) = rest.filter(|rest| rest.contains(key)) else {
@@ -203,7 +202,7 @@ impl ItemCache<'_> {
         Ok(())
     }
 
-    /// Ends a fill: between its last item and the key `last` there is none.
+    /// Ends a fill. No item exists after its last item, up to the key `last`.
     pub fn fill_end(&mut self, id: FillId, last: &Key) -> Result<(), FillEnd> {
         if let Some(rest) = self.fill_rest(id)? {
             if !rest.contains(last) {
@@ -216,12 +215,12 @@ impl ItemCache<'_> {
         Ok(())
     }
 
-    /// Gives a fill up, where it is.
+    /// Aborts a fill.
     pub fn fill_abort(&mut self, id: FillId) {
         self.fills.release(id);
     }
 
-    /// Makes fills that have yet to bring one of these keys stale.
+    /// Marks as stale the fills that have yet to reach one of these keys.
     pub(super) fn expire_fills(&mut self, range: &Range) {
         if !is_active(Mutant::FillUnderOldRoot) {
             let overlapping = self.fills.running().filter(|fill| fill.rest.overlaps(range));
@@ -229,7 +228,7 @@ impl ItemCache<'_> {
         }
     }
 
-    /// Makes fills that have yet to bring this key, from a root older than `root`, stale.
+    /// Marks as stale the fills from a root older than `root` that have yet to reach this key.
     pub(super) fn expire_fills_under(&mut self, key: &Key, root: CommitNo) {
         if !is_active(Mutant::FillUnderOldRoot) {
             let containing = self.fills.running().filter(|fill| fill.rest.contains(key));
@@ -238,24 +237,24 @@ impl ItemCache<'_> {
         }
     }
 
-    /// Adds keys up to `last` to the known ones, and shields what the fill was for.
+    /// Extends the known range to `last`, and protects the missed key from eviction.
     fn fill_to(&mut self, id: FillId, first: Key, last: Key) {
         self.ranges.add(Range { first, last });
-        let fill = self.fills.get(id).expect("it is running");
+        let fill = self.fills.get(id).expect("the fill is running");
         let at = fill.at;
         match successor(&last).filter(|next| *next <= fill.rest.last) {
             Some(next) => fill.rest.first = next,
             None => fill.state = State::Complete,
         }
-        // The waiter has not asked again yet, and must find more than a trace of this when it does:
-        // the items on both sides of its key, one of which is its answer.
+        // The waiter has not retried yet. Protect the items on both sides of its key, one of which
+        // is its answer, so that they are still cached when it does.
         if first <= at && at <= last {
             let (before, after) = self.index.around(&at);
             before.into_iter().chain(after).for_each(|entry| self.touch(entry.id));
         }
     }
 
-    /// What a fill has yet to bring, if anything.
+    /// The keys that remain to be filled, if any.
     fn fill_rest(&mut self, id: FillId) -> Result<Option<Range>, FillEnd> {
         match self.fills.get(id).map(|fill| (fill.state, fill.rest)) {
             Some((State::Running, rest)) => Ok(Some(rest)),

@@ -1,46 +1,43 @@
 //! An ordered index: a B+-tree in the arena that maps keys to slot numbers.
 //!
-//! Keys stand in the nodes themselves, 32 bytes an entry, so that a search touches a few contiguous
-//! lines in each of a few nodes instead of one line for each comparison, and neighbours in key
-//! order are neighbours in memory. The price is up to 68 bytes an item, where a treap over slot
-//! numbers would take 12: a test measures both, and the standard library's map. Each entry carries
-//! *marks*, and each inner entry the union of the marks below it: the next entry with a given mark
-//! is found without looking at those in between.
+//! Keys are stored in the nodes, 32 bytes per entry. A search therefore touches a few contiguous
+//! cache lines per node instead of one per comparison, and adjacent keys are adjacent in memory.
+//! This costs up to 68 bytes per item, where a treap over slot numbers would take 12; a test
+//! measures both, and the standard library's map. Each entry has *marks*, and each inner entry has
+//! the union of the marks below it, so a search for a mark skips unmarked subtrees.
 //!
-//! Snapshots and evictions go from item to item in the order of keys, so most of what is looked for
-//! is in the leaf that the last descent ended in. That one is tried first, also by changes: those
-//! that leave its marks as they are, all together, concern no other node.
+//! Snapshots and evictions visit items in key order, so most keys are in the leaf where the last
+//! descent ended (`recent`). That leaf is tried first, also by updates: one that leaves the union
+//! of the leaf's marks unchanged affects no other node.
 //!
 //! # Invariants
 //!
-//! * Every node but the root is at least half full, so that [`nodes_max`] nodes always suffice.
-//! * An inner entry's key is at most every key below it, and above every key of the entry before
-//!   it. The first entry of an inner node has the key of the node's entry in its parent, so that
-//!   entries can move between siblings as they are.
+//! * Every node but the root is at least half full, so [`nodes_max`] nodes always suffice.
+//! * An inner entry's key is at most every key below it, and greater than every key below the
+//!   previous entry. An inner node's first entry has the key of the node's entry in its parent, so
+//!   entries can move between siblings unchanged.
 //! * An inner entry's marks are exactly the union of the marks below it.
-//! * A free node has no entries. So the node that the last descent ended in is what it says it is,
-//!   whatever has become of it since.
-//!
-//! What this module deliberately doesn't know: what a slot holds and what a mark means.
+//! * A free node has no entries, so `recent` is safe to consult even if that node was freed or
+//!   reused.
 
 use super::Key;
 use super::key::FIRST;
 use crate::arena::{Arena, ArenaFull};
 use heapless::Vec;
 
-/// Entries of a node.
+/// Maximum entries per node.
 const FANOUT: usize = 32;
-/// Entries that every node but the root has.
+/// Minimum entries in every node but the root.
 const HALF: usize = FANOUT / 2;
-/// Levels of a tree: half-full nodes of this many levels hold more than 2^32 entries.
+/// Maximum height: a half-full tree of this height holds more than 2^32 entries.
 const LEVELS_MAX: usize = 9;
 
-/// What the index says about a key.
+/// An entry of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Entry {
     /// The key.
     pub(super) key: Key,
-    /// Which searches find it.
+    /// Bit flags that searches can filter by.
     pub(super) marks: u8,
     /// The slot, or the child node.
     pub(super) id: u32,
@@ -65,8 +62,8 @@ impl Node {
         self.marks_among(u8::MAX)
     }
 
-    /// The union of all marks, if it can't be more than `most`: then a look at a few entries is
-    /// enough, as a rule.
+    /// The union of all marks, given that it is a subset of `most`. Usually stops after a few
+    /// entries.
     fn marks_among(&self, most: u8) -> u8 {
         let mut marks = 0;
         for entry in self.used() {
@@ -97,7 +94,7 @@ impl Node {
         self.used()[..end].iter().rfind(|entry| entry.marks & marks != 0).copied()
     }
 
-    /// Position of the child that has the key if any has, in an inner node.
+    /// Position of the child whose subtree covers the key, in an inner node.
     fn child(&self, key: &Key) -> usize {
         let key = number(key);
         self.used()[1..].partition_point(|entry| number(&entry.key) <= key)
@@ -123,7 +120,7 @@ impl Node {
         self.len -= 1;
     }
 
-    /// Whether its entries have all these marks among them, this one left out if it is one.
+    /// Whether the entries, except the one at `but`, together have all these marks.
     fn has_all(&self, marks: u8, but: Option<usize>) -> bool {
         let mut missing = marks;
         let others = self.used().iter().enumerate().filter(|(at, _)| Some(*at) != but);
@@ -137,14 +134,14 @@ impl Node {
     }
 }
 
-/// A key as numbers of the same order, which compare without a call. The 5 bytes that are in both
-/// are equal when the second one counts.
+/// A key as two integers with the same order, which compare inline. They overlap by 5 bytes, which
+/// are equal whenever the second integer decides.
 fn number(key: &Key) -> (u128, u128) {
     let (first, last) = (key.first_chunk::<16>(), key.last_chunk::<16>());
     (u128::from_be_bytes(*first.expect("27 bytes")), u128::from_be_bytes(*last.expect("27 bytes")))
 }
 
-/// Where a descent went: the node, and the position in it.
+/// The node and position at each level of a descent.
 type Path = Vec<(u32, usize), LEVELS_MAX>;
 
 /// The most nodes a tree of `entries` entries can have.
@@ -164,14 +161,14 @@ pub(super) struct Index<'m> {
     root: u32,
     /// Inner levels above the leaves.
     height: usize,
-    /// First free node; the first entry of a free node names the next one.
+    /// The first free node. A free node's first entry links to the next.
     free: u32,
     /// The node that the last descent ended in.
     recent: u32,
 }
 
 impl<'m> Index<'m> {
-    /// Carves an index of up to `entries` entries.
+    /// Allocates an index for up to `entries` entries.
     pub(super) fn carve(arena: &mut Arena<'m>, entries: u32) -> Result<Index<'m>, ArenaFull> {
         let nodes = arena.slice(nodes_max(entries), |index| Node {
             len: 0,
@@ -181,8 +178,8 @@ impl<'m> Index<'m> {
         Ok(Index { nodes, root: 0, height: 0, free: 1, recent: 0 })
     }
 
-    /// The leaf that the last descent ended in, if this key lies between its first and its last:
-    /// then there is no other place for it.
+    /// The leaf where the last descent ended, if the key lies between its first and last entry and
+    /// so can be in no other leaf.
     fn recent(&self, key: &Key) -> Option<u32> {
         let id = self.recent;
         let node = &self.nodes[id as usize];
@@ -256,7 +253,7 @@ impl<'m> Index<'m> {
         self.last_below(left?, marks)
     }
 
-    /// What [`floor`](Self::floor) and [`ceil`](Self::ceil) find of any mark, in one descent.
+    /// [`floor`](Self::floor) and [`ceil`](Self::ceil) for any mark, in one descent.
     pub(super) fn around(&mut self, key: &Key) -> (Option<Entry>, Option<Entry>) {
         if let Some(id) = self.recent(key) {
             let node = &self.nodes[id as usize];
@@ -282,7 +279,7 @@ impl<'m> Index<'m> {
         (below.or_else(|| self.last_below(left?, u8::MAX)), ceil)
     }
 
-    /// The first entry with one of the marks below a node that is so many levels above the leaves.
+    /// The first entry with one of the marks below a node that is `levels` above the leaves.
     fn first_below(&mut self, (mut id, levels): (u32, usize), marks: u8) -> Option<Entry> {
         for _ in 0..levels {
             id = self.nodes[id as usize].first(marks)?.id;
@@ -291,7 +288,7 @@ impl<'m> Index<'m> {
         self.nodes[id as usize].first(marks)
     }
 
-    /// The last one.
+    /// The last such entry.
     fn last_below(&mut self, (mut id, levels): (u32, usize), marks: u8) -> Option<Entry> {
         for _ in 0..levels {
             id = self.nodes[id as usize].last(marks)?.id;
@@ -367,7 +364,7 @@ impl<'m> Index<'m> {
                 let before = self.nodes[parent as usize].entries[at].marks;
                 let marks = self.nodes[child as usize].marks_among(before);
                 if marks == before {
-                    // Neither this level's nodes nor any above have changed.
+                    // No node at this level or above changes.
                     return Some(found.id);
                 }
                 self.nodes[parent as usize].entries[at].marks = marks;
@@ -410,7 +407,7 @@ impl<'m> Index<'m> {
         }
     }
 
-    /// The way to where the key is or would be inserted.
+    /// The path to the key's position, or to its insertion point.
     fn path(&mut self, key: &Key) -> Path {
         let mut path = Path::new();
         let mut id = self.root;

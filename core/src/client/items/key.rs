@@ -1,6 +1,4 @@
-//! Item keys as numbers: 27 bytes, big-endian, compared as bytes.
-//!
-//! What this module deliberately doesn't know: the fields of a key.
+//! Item keys as opaque 27-byte big-endian numbers, compared bytewise.
 
 use crate::format::key::{self, KeyBytes};
 use zerocopy::transmute;
@@ -17,7 +15,7 @@ pub const FIRST: Key = [0; KEY_BYTES];
 /// The highest key.
 pub const LAST: Key = [0xff; KEY_BYTES];
 
-/// A key of the format, as the cache has it.
+/// Converts a structured key to the cache's representation.
 #[must_use]
 pub fn key_bytes(key: &key::Key) -> Key {
     transmute!(KeyBytes::from(*key))

@@ -1,9 +1,9 @@
-//! How large an item cache is, and which sizes work.
+//! Size limits of the item cache, and their validation.
 
 use super::values::{CHUNK_BYTES, VALUE_BYTES_MAX, chunks_of};
 use core::fmt;
 
-/// What a change may take at most: reserved before anything is changed.
+/// An upper bound on the space that a change takes, reserved before it is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Needs {
     /// Items created, changed and deleted.
@@ -13,18 +13,18 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// The needs of two parts of one change.
+    /// The combined needs of two parts of one change.
     #[must_use]
     pub fn plus(self, other: Needs) -> Needs {
         Needs { items: self.items + other.items, value_bytes: self.value_bytes + other.value_bytes }
     }
 
-    /// Chunks that are enough however the bytes are divided among the items.
+    /// An upper bound on the chunks needed, however the bytes are divided among the items.
     pub(super) fn chunks(self) -> u32 {
         self.items.saturating_add(self.value_bytes / CHUNK_BYTES as u32)
     }
 
-    /// Whether this is at most as much as `other`, in both respects.
+    /// Whether both counts are at most those of `other`.
     #[must_use]
     pub fn fits(self, other: Needs) -> bool {
         self.items <= other.items && self.value_bytes <= other.value_bytes
@@ -33,24 +33,22 @@ impl Needs {
 
 /// The size of an item cache.
 ///
-/// In bytes: an item takes 112 (44 for its slot, 68 for an entry of index nodes that may be half
-/// empty), a chunk 68, a range 151, a ghost 0.67, a fill 104.
+/// In bytes: an item takes 112 (44 for its slot, 68 for an entry in index nodes that may be half
+/// empty), a chunk 68, a range 151, an evicted name 0.67, and a fill 104.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Items: the dirty ones, and those that are kept so that the device need not be read.
+    /// Dirty and clean items.
     pub items: u32,
-    /// Chunks of 64 bytes for values; a value of n bytes takes n / 64 of them, rounded up.
+    /// 64-byte value chunks. A value of n bytes takes n / 64, rounded up.
     pub chunks: u32,
-    /// Items changed since the last durable snapshot: those of the one in flight, and those of the
-    /// next one.
+    /// Items changed since the last durable snapshot, in the snapshot in flight or the next one.
     pub dirty_items: u32,
-    /// Chunks in the values of those.
+    /// Chunks in the values of dirty items.
     pub dirty_chunks: u32,
-    /// Ranges of keys that are known, items or none. Each directory, inode or file that is worked
-    /// on has one or a few.
+    /// Known key ranges. Each directory or file in use takes one or a few.
     pub ranges: u32,
-    /// Entries of large directories that leave a trace when they are evicted, so that free names
-    /// are known to be free. With none it works too, and looks each name up.
+    /// Capacity of the filter of entries evicted from large directories. With 0, each lookup of a
+    /// free name in such a directory needs a fill.
     pub ghosts: u32,
     /// Fills in progress.
     pub fills: u32,
@@ -58,21 +56,20 @@ pub struct Limits {
     pub change: Needs,
 }
 
-/// Why a cache of these limits would not work.
+/// The reason why a cache with these limits would not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// A change is empty, or larger than the whole dirty budget: it would wait for ever.
+    /// The largest change is empty, or exceeds the dirty budget and would wait forever.
     Change,
-    /// Too few items beside the dirty budget: what an operation has looked up would be evicted by
-    /// what it looks up next, for ever.
+    /// Too few clean items: an operation's lookups would keep evicting each other.
     Items,
-    /// Too few chunks beside the dirty budget, for the same reason.
+    /// Too few clean chunks, with the same effect.
     Chunks,
     /// Too few ranges for the keys that one operation finds absent.
     Ranges,
     /// No fill could ever begin.
     Fills,
-    /// More than slot numbers can name.
+    /// A limit exceeds the range of slot numbers.
     TooMany,
 }
 
@@ -89,36 +86,36 @@ impl fmt::Display for LimitsError {
     }
 }
 
-/// Clean items there is always room for, at least.
+/// Minimum capacity for clean items.
 const CLEAN_MIN: u32 = 32;
 
-/// An operation looks at no more than this many keys for each one that it may change. All of them
-/// must be known at once for it to go through, and are: that many protected items (three quarters
-/// of the clean ones), their values, and that many ranges, with one more for the fill and one for
-/// the half of a range that an eviction splits.
-const LOOKS: u32 = 3;
+/// Maximum number of keys that an operation reads per key that it may change. All must be cached at
+/// once for it to complete. So the limits provide that many protected items (three quarters of the
+/// clean ones), their values, and that many ranges, plus one range for the fill and one for a range
+/// that an eviction splits.
+const READS_PER_EDIT: u32 = 3;
 
 impl Limits {
-    /// The least that works for changes of this size.
+    /// The smallest valid limits for changes of this size.
     #[must_use]
     pub fn least(change: Needs) -> Limits {
-        let looks = change.items.saturating_mul(LOOKS);
-        let clean_items = looks.saturating_mul(2).max(CLEAN_MIN);
-        // A fill adds two neighbours of what it was for.
-        let clean_chunks = looks.saturating_add(2).saturating_mul(chunks_of(VALUE_BYTES_MAX));
+        let reads = change.items.saturating_mul(READS_PER_EDIT);
+        let clean_items = reads.saturating_mul(2).max(CLEAN_MIN);
+        // A fill also protects the two neighbours of the missed key.
+        let clean_chunks = reads.saturating_add(2).saturating_mul(chunks_of(VALUE_BYTES_MAX));
         Limits {
             items: change.items.saturating_add(clean_items),
             chunks: change.chunks().saturating_add(clean_chunks),
             dirty_items: change.items,
             dirty_chunks: change.chunks(),
-            ranges: looks.saturating_add(2),
+            ranges: reads.saturating_add(2),
             ghosts: 0,
             fills: 1,
             change,
         }
     }
 
-    /// Whether a cache of these limits always makes progress.
+    /// Checks that a cache with these limits always makes progress.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let least = Limits::least(self.change);
         let clean_items = self.items.saturating_sub(self.dirty_items);
@@ -144,7 +141,7 @@ impl Limits {
         }
     }
 
-    /// Clean items that there is room for even when the dirty budget is used up.
+    /// Capacity for clean items when the dirty budget is used up.
     pub(super) fn clean_items(&self) -> u32 {
         self.items - self.dirty_items
     }

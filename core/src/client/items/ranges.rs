@@ -1,19 +1,16 @@
-//! The known ranges: an ordered, bounded set of key ranges that neither overlap nor touch.
+//! The known ranges: an ordered, bounded set of key ranges that neither overlap nor adjoin.
 //!
 //! # Invariants
 //!
-//! * Between two ranges lies at least one key that is in none: ranges that meet become one.
-//! * To forget a range is always right, so a full set makes room by forgetting the one used longest
-//!   ago.
-//!
-//! What this module deliberately doesn't know: the items.
+//! * At least one uncovered key lies between two ranges: adjacent ranges are merged.
+//! * Dropping a range is always safe, so a full set evicts the least recently used one.
 
 use super::index::Index;
 use super::key::{FIRST, Key, LAST, predecessor, successor};
 use crate::arena::{Arena, ArenaFull};
 use crate::list::{Link, List, NONE};
 
-/// The index has no use for marks here.
+/// The single mark of all index entries.
 const ANY: u8 = 1;
 
 /// Keys from `first` to `last`, both included.
@@ -26,13 +23,13 @@ pub struct Range {
 }
 
 impl Range {
-    /// Whether the key is one of these.
+    /// Whether the range contains the key.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         self.first <= *key && *key <= self.last
     }
 
-    /// Whether some key is in both.
+    /// Whether the ranges have a key in common.
     #[must_use]
     pub fn overlaps(&self, other: &Range) -> bool {
         self.first <= other.last && other.first <= self.last
@@ -45,14 +42,14 @@ pub(super) struct Ranges<'m> {
     slots: &'m mut [Range],
     links: &'m mut [Link],
     used: List,
-    /// First free slot; `next_free` names the one after each.
+    /// The first free slot; `next_free` links the rest.
     free: u32,
     next_free: &'m mut [u32],
-    forgotten: u64,
+    evicted: u64,
 }
 
 impl<'m> Ranges<'m> {
-    /// Carves a set of up to `count` ranges.
+    /// Allocates a set of up to `count` ranges.
     pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Ranges<'m>, ArenaFull> {
         Ok(Ranges {
             index: Index::carve(arena, count)?,
@@ -61,18 +58,18 @@ impl<'m> Ranges<'m> {
             next_free: arena.slice(count, |id| if id + 1 < count { id + 1 } else { NONE })?,
             used: List::EMPTY,
             free: 0,
-            forgotten: 0,
+            evicted: 0,
         })
     }
 
-    /// How many ranges there are.
+    /// Number of ranges.
     pub(super) fn len(&self) -> u32 {
         self.used.len()
     }
 
-    /// Ranges forgotten for want of slots so far.
+    /// Number of ranges evicted for lack of slots.
     pub(super) fn forgotten(&self) -> u64 {
-        self.forgotten
+        self.evicted
     }
 
     fn find_id(&mut self, key: &Key) -> Option<u32> {
@@ -80,19 +77,19 @@ impl<'m> Ranges<'m> {
         (self.slots[id as usize].last >= *key).then_some(id)
     }
 
-    /// The range that has the key.
+    /// The range that contains the key.
     pub(super) fn find(&mut self, key: &Key) -> Option<Range> {
         self.find_id(key).map(|id| self.slots[id as usize])
     }
 
-    /// The range that has the key, which counts as used now.
+    /// The range that contains the key, which is marked as recently used.
     pub(super) fn touch(&mut self, key: &Key) -> Option<Range> {
         let id = self.find_id(key)?;
         self.used.move_to_back(self.links, id);
         Some(self.slots[id as usize])
     }
 
-    /// The keys around this one, which is in no range, that are in no range.
+    /// The uncovered interval around an uncovered key.
     pub(super) fn gap(&mut self, key: &Key) -> Range {
         let (before, after) = self.index.around(key);
         let before = before.map(|entry| self.slots[entry.id as usize].last);
@@ -102,10 +99,10 @@ impl<'m> Ranges<'m> {
         Range { first, last }
     }
 
-    /// Adds the keys of a range, which then counts as used now.
+    /// Adds a range and marks it as recently used.
     pub(super) fn add(&mut self, range: Range) {
         let Range { mut first, mut last } = range;
-        // Whatever overlaps or meets the new range becomes part of it.
+        // Merge all ranges that overlap or adjoin the new one.
         let reach = successor(&last).unwrap_or(LAST);
         while let Some(entry) = self.index.floor(&reach, ANY) {
             let old = self.slots[entry.id as usize];
@@ -117,7 +114,7 @@ impl<'m> Ranges<'m> {
                 return;
             }
             if old.first <= first {
-                // The common case of a fill that goes on: the range grows in place.
+                // The common case, a fill in progress: the range grows in place.
                 self.slots[entry.id as usize].last = last;
                 self.used.move_to_back(self.links, entry.id);
                 return;
@@ -129,8 +126,8 @@ impl<'m> Ranges<'m> {
         self.insert(Range { first, last });
     }
 
-    /// Takes the keys of a range out. What is left of a range keeps its place in the order of use,
-    /// except the upper half of one that is split: it needs a slot, and is the newest.
+    /// Removes the keys of a range. Remainders keep their LRU position, except the upper half of a
+    /// split range, which takes a new slot and becomes the most recent.
     pub(super) fn subtract(&mut self, range: &Range) {
         while let Some(entry) = self.index.floor(&range.last, ANY) {
             let old = self.slots[entry.id as usize];
@@ -155,13 +152,14 @@ impl<'m> Ranges<'m> {
         }
     }
 
-    /// Adds a range that meets no other, in place of the one used longest ago if there is no slot.
+    /// Inserts a range that adjoins no other, evicting the least recently used one if no slot is
+    /// free.
     fn insert(&mut self, range: Range) {
         if self.free == NONE
             && let Some(oldest) = self.used.front()
         {
             self.release(oldest);
-            self.forgotten += 1;
+            self.evicted += 1;
         }
         let id = self.free;
         self.free = self.next_free[id as usize];
@@ -170,7 +168,7 @@ impl<'m> Ranges<'m> {
         self.used.push_back(self.links, id);
     }
 
-    /// Forgets all ranges.
+    /// Removes all ranges.
     pub(super) fn clear(&mut self) {
         while let Some(oldest) = self.used.front() {
             self.release(oldest);

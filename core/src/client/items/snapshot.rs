@@ -1,4 +1,4 @@
-//! Snapshots: which dirty items a transaction takes, and when they are clean.
+//! Snapshots: the dirty items that a transaction takes, and their return to the clean state.
 //!
 //! ```text
 //!               begin_snapshot        last advance_snapshot
@@ -9,31 +9,32 @@
 //!      +---- Ending (durable) <-------------------------------+
 //! ```
 //!
-//! Each item says in two bits whether it was changed in the *open* generation, or in the one a
-//! snapshot has taken, or in both: generations alternate between the bits.
+//! Two bits per item record whether it was changed in the *open* generation, in the snapshot's
+//! generation, or in both. Generations alternate between the bits.
 //!
 //! # Why one version of an item is enough
 //!
-//! The caller copies the items of the snapshot into a run's buffer between `begin_snapshot` and the
-//! last `advance_snapshot`. Only then do changes wait ([`Wait::Snapshot`](super::Wait)), so what is
-//! copied is the state between two changes, and no operation is in it by half. Afterwards the copy
-//! is what is written, sent, and sent again until it is answered; the cache's own version is needed
-//! for questions and for later snapshots only, and both want the newest. The copying is at most the
-//! dirty budget, a memory copy of about a mebibyte.
+//! The caller copies the snapshot's items into a run buffer between `begin_snapshot` and the last
+//! `advance_snapshot`. Changes wait only during that copy ([`Wait::Snapshot`](super::Wait)), so it
+//! captures a state between two changes, with no partial operation. From then on the copy is
+//! written, sent and resent until it is acknowledged. The cache's version serves only lookups and
+//! later snapshots, which both need the newest value. The copy is bounded by the dirty budget,
+//! about 1 MiB.
 //!
-//! If the transaction fails for good, its items belong to the open generation again. The next
-//! snapshot has them in their newest version, together with everything changed since: again a state
-//! between two changes, and a later one. If one was deleted meanwhile that is a tombstone, because
-//! what was copied once may exist; so it doesn't matter either if the failed one has happened after
-//! all, as long as the server puts it before the next one.
+//! If the transaction fails permanently, its items return to the open generation. The next snapshot
+//! takes their newest version together with all later changes, which is again a state between two
+//! changes. An item deleted meanwhile becomes a tombstone, because a copied item may exist on the
+//! device. So it is also harmless if the failed transaction did commit, provided that the leader
+//! orders it before the next one.
 //!
 //! # Invariants
 //!
-//! * One snapshot at a time; the next begins when all items of the last have been gone through.
-//! * An item changed after the snapshot has the open generation's bit, and is still dirty when the
-//!   snapshot is durable.
-//! * From `snapshot_done` on the items of the snapshot count as clean, although `step` has still to
-//!   go through them. Tombstones and blind items leave then; the others are ordinary clean items.
+//! * There is one snapshot at a time. The next can begin when `step` has processed all items of the
+//!   last.
+//! * An item changed after the snapshot began has the open generation's bit, and is still dirty
+//!   when the snapshot is durable.
+//! * After `snapshot_done` the snapshot's items count as clean, although `step` has yet to process
+//!   them. It then frees tombstones and blind items; the others become ordinary clean items.
 
 use super::index::Entry;
 use super::key::{FIRST, successor};
@@ -44,7 +45,7 @@ use super::{
 use crate::format::CommitNo;
 use crate::mutant::{Mutant, is_active};
 
-/// A generation of changes: all those between two snapshots. Counts up by one.
+/// A generation: all changes between two snapshots. Numbered consecutively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
@@ -60,25 +61,25 @@ impl Generation {
     }
 }
 
-/// Where the snapshot is.
+/// The state of the current snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// There is none.
+    /// No snapshot.
     Idle,
-    /// Its items are being copied; `next` is one of them, the first not copied yet, in slot `id`.
+    /// Its items are being copied; `next`, in slot `id`, is the first not yet copied.
     Copying { next: Key, id: u32 },
     /// Its items have been copied.
     InFlight,
-    /// It has ended, and items below `next` have been told so.
+    /// It has ended, and items below `next` have been processed.
     Ending { durable: Option<CommitNo>, next: Key },
 }
 
-/// Why no snapshot can begin.
+/// The reason why no snapshot can begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotNow {
     /// Nothing is dirty.
     Clean,
-    /// The last one has not ended, or [`ItemCache::step`] has not gone through its items.
+    /// The last snapshot has not ended, or [`ItemCache::step`] has not processed all its items.
     Busy,
 }
 
@@ -91,18 +92,18 @@ pub struct Copied<'a> {
     pub value: Option<Value<'a>>,
 }
 
-/// What is dirty in a range, and in which generations.
+/// The generations that have dirty items in a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dirty {
-    /// The open generation, if it has changed something there: the next snapshot is needed.
+    /// The open generation, if it has items there: the next snapshot must become durable.
     pub open: Option<Generation>,
-    /// The generation of the snapshot in flight, if it has something there: its end is needed.
+    /// The generation of the snapshot in flight, if it has items there: that must become durable.
     pub in_flight: Option<Generation>,
 }
 
 impl ItemCache<'_> {
-    /// Begins a snapshot of everything dirty. What is changed from now on belongs to the next
-    /// generation, and waits until the items have been copied.
+    /// Begins a snapshot of all dirty items. Later changes belong to the next generation, and wait
+    /// until the items have been copied.
     pub fn begin_snapshot(&mut self) -> Result<Generation, NotNow> {
         match self.phase {
             Phase::Idle => {}
@@ -117,7 +118,7 @@ impl ItemCache<'_> {
         Ok(snapshot)
     }
 
-    /// The next item to copy, in the order of keys; none once all have been.
+    /// The next item to copy, in key order; `None` when all are copied.
     #[must_use]
     pub fn peek_snapshot(&self) -> Option<Copied<'_>> {
         let (key, id) = self.copying()?;
@@ -125,7 +126,7 @@ impl ItemCache<'_> {
         Some(Copied { key, value: (!deleted).then(|| self.value(id)) })
     }
 
-    /// Goes on to the item after the one peeked at, which has been copied.
+    /// Marks the peeked item as copied and moves to the next.
     pub fn advance_snapshot(&mut self) {
         let Some((key, id)) = self.copying() else {
             return;
@@ -139,8 +140,8 @@ impl ItemCache<'_> {
         };
     }
 
-    /// The server has answered: the snapshot of this generation is durable, and `root` is a root
-    /// that has it. Returns whether that one was in flight; if not, the answer is an old one.
+    /// Records that this generation's snapshot is durable and contained in `root`. Returns false
+    /// for an outdated reply, if that snapshot is not in flight.
     pub fn snapshot_done(&mut self, snapshot: Generation, root: CommitNo) -> bool {
         let in_flight = self.phase == Phase::InFlight && self.in_flight(snapshot);
         if in_flight {
@@ -151,8 +152,8 @@ impl ItemCache<'_> {
         in_flight
     }
 
-    /// The snapshot of this generation has failed and will not be tried again as it is. Its items
-    /// are as dirty as before. Returns whether there was such a one.
+    /// Records that this generation's snapshot has failed and will not be retried unchanged. Its
+    /// items stay dirty. Returns whether that snapshot was in progress.
     pub fn snapshot_failed(&mut self, snapshot: Generation) -> bool {
         let begun = match self.phase {
             Phase::Copying { .. } | Phase::InFlight => self.in_flight(snapshot),
@@ -165,7 +166,7 @@ impl ItemCache<'_> {
         begun
     }
 
-    /// Goes through up to `work` items of a snapshot that has ended.
+    /// Processes up to `work` items of a snapshot that has ended.
     pub fn step(&mut self, work: u32) -> More {
         for _ in 0..work {
             let Phase::Ending { durable, next } = self.phase else {
@@ -184,8 +185,8 @@ impl ItemCache<'_> {
         }
     }
 
-    /// What is dirty in a range. To give up a lock that let write, first everything that this names
-    /// must be durable; if it names nothing, that is so already.
+    /// The generations with dirty items in a range. All of them must be durable before a write lock
+    /// on the range is released.
     #[must_use]
     pub fn dirty_in(&mut self, range: &Range) -> Dirty {
         let open = self.first_in(range, self.open.bit()).is_some();
@@ -204,13 +205,13 @@ impl ItemCache<'_> {
         }
     }
 
-    /// Takes an item out of the snapshot that has ended, if it is in one.
+    /// Removes an item from the snapshot that has ended, if it belongs to it.
     pub(super) fn leave_snapshot(&mut self, entry: &Entry) {
         let (bit, open) = (self.open.bit_before(), self.open.bit());
         let Phase::Ending { durable, .. } = self.phase else {
             return;
         };
-        // What is to be done, the index says: nothing has to wait for the slot.
+        // Decide by the index marks, to avoid waiting for the slot's cache line.
         if entry.marks & bit == 0 {
             return;
         }
@@ -249,7 +250,7 @@ impl ItemCache<'_> {
         match self.phase {
             Phase::Copying { next, id } => {
                 let is_there = self.slots[id as usize].key == next;
-                assert!(is_there, "nothing changes while it is copied");
+                assert!(is_there, "items do not change during the copy");
                 Some((next, id))
             }
             Phase::Idle | Phase::InFlight | Phase::Ending { .. } => None,

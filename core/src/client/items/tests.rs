@@ -1,4 +1,4 @@
-//! The item cache, case by case and against a model.
+//! Unit tests and model tests of the item cache.
 
 extern crate std;
 
@@ -21,14 +21,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 use std::vec::Vec;
 
-/// Memory for an arena, aligned as it wants.
+/// Aligned memory for an arena.
 pub(super) struct Region {
     memory: Vec<MaybeUninit<u8>>,
     bytes: usize,
 }
 
 impl Region {
-    /// As much as carving takes.
+    /// A region of exactly the size that `carve` needs.
     pub(super) fn measured(carve: impl Fn(&mut Arena<'static>) -> Result<(), ArenaFull>) -> Region {
         let mut arena = Arena::measuring();
         carve(&mut arena).unwrap();
@@ -43,7 +43,7 @@ impl Region {
     }
 }
 
-/// Random enough numbers, the same each time.
+/// A deterministic random number generator.
 pub(super) struct SplitMix(pub(super) u64);
 
 impl SplitMix {
@@ -60,7 +60,7 @@ impl SplitMix {
     }
 }
 
-/// Checks every invariant that one look at the cache can check.
+/// Checks all invariants of the cache's current state.
 fn audit(cache: &mut ItemCache<'_>) {
     let (mut items, mut chunks, mut dirty_items, mut dirty_chunks) = (0, 0, 0, 0);
     let mut listed = [BTreeSet::new(), BTreeSet::new()];
@@ -130,8 +130,8 @@ fn with_cache<R>(limits: &Limits, run: impl FnOnce(&mut ItemCache<'_>) -> R) -> 
     run(&mut ItemCache::carve(&mut arena, limits).unwrap())
 }
 
-/// A cache much larger than what a scenario puts in.
-fn roomy(run: impl FnOnce(&mut ItemCache<'_>)) {
+/// Runs a test on a cache that is large enough never to evict.
+fn with_large_cache(run: impl FnOnce(&mut ItemCache<'_>)) {
     let mut limits = Limits::least(CHANGE);
     limits.items += 1000;
     limits.chunks += 9000;
@@ -159,7 +159,7 @@ fn delete(cache: &mut ItemCache<'_>, number: u16) {
     change(cache, &[Edit::Delete { key: key(number) }]);
 }
 
-/// Fills everything from a tree that has these items.
+/// Fills the whole key space from a tree with these items.
 fn fill(cache: &mut ItemCache<'_>, root: u64, items: &[(u16, &[u8])]) {
     let id = cache.fill_begin(&ALL, &key(0), CommitNo(root)).unwrap();
     for (number, value) in items {
@@ -168,7 +168,7 @@ fn fill(cache: &mut ItemCache<'_>, root: u64, items: &[(u16, &[u8])]) {
     cache.fill_end(id, &LAST).unwrap();
 }
 
-/// Begins a snapshot and copies all of it: the keys, and whether they are tombstones.
+/// Begins a snapshot and copies it. Returns the keys, and whether each is a tombstone.
 fn copy(cache: &mut ItemCache<'_>) -> (Generation, Vec<(Key, bool)>) {
     let snapshot = cache.begin_snapshot().unwrap();
     let mut copied = Vec::new();
@@ -183,11 +183,11 @@ fn step_to_end(cache: &mut ItemCache<'_>) {
     while cache.step(1) == More::Yes {}
 }
 
-/// A fill begins, the item it is about to bring is deleted, the deletion becomes durable and
-/// leaves the cache: only then the fill comes to the item.
+/// Begins a fill, deletes an item in its range, and lets the deletion become durable and leave the
+/// cache before the fill reaches the item.
 fn delete_under_a_fill(cache: &mut ItemCache<'_>) -> Result<(), FillEnd> {
     let id = cache.fill_begin(&ALL, &key(5), CommitNo(1)).unwrap();
-    // Another fill, of this key alone, is faster.
+    // Another fill, of this key alone, finishes first.
     let alone = Range { first: key(7), last: key(7) };
     let other = cache.fill_begin(&alone, &key(7), CommitNo(1));
     assert_eq!(other, Err(FillRefused::Running(id)));
@@ -201,15 +201,15 @@ fn delete_under_a_fill(cache: &mut ItemCache<'_>) -> Result<(), FillEnd> {
     assert_eq!(copied, [(key(7), true)]);
     assert!(cache.snapshot_done(snapshot, CommitNo(2)));
     step_to_end(cache);
-    // What is known of the key is forgotten for want of room.
+    // Simulate the eviction of the key's known range.
     cache.ranges.subtract(&alone);
     cache.fill_item(id, &key(7), b"seven")?;
     cache.fill_end(id, &LAST)
 }
 
 #[test]
-fn a_deleted_item_is_not_resurrected_by_a_fill_under_an_old_root() {
-    roomy(|cache| {
+fn fill_under_old_root_does_not_resurrect_deleted_item() {
+    with_large_cache(|cache| {
         assert_eq!(delete_under_a_fill(cache), Err(FillEnd::Stale));
         let old = cache.fill_begin(&ALL, &key(7), CommitNo(1));
         assert_eq!(old, Err(FillRefused::OldRoot(CommitNo(2))));
@@ -220,8 +220,8 @@ fn a_deleted_item_is_not_resurrected_by_a_fill_under_an_old_root() {
 }
 
 #[test]
-fn letting_old_roots_in_would_resurrect_it() {
-    roomy(|cache| {
+fn resurrection_by_old_root_caught() {
+    with_large_cache(|cache| {
         activate(Some(Mutant::FillUnderOldRoot));
         assert_eq!(delete_under_a_fill(cache), Ok(()));
         assert_eq!(read(cache, 7), Ok(Some(b"seven".to_vec())));
@@ -229,10 +229,10 @@ fn letting_old_roots_in_would_resurrect_it() {
     });
 }
 
-/// Nor does a changed item get its old value back, once it was evicted.
+/// An old fill does not restore the old value of a changed item after its eviction.
 #[test]
-fn a_changed_item_does_not_get_its_old_value_back() {
-    roomy(|cache| {
+fn fill_under_old_root_does_not_restore_old_value() {
+    with_large_cache(|cache| {
         let alone = Range { first: key(7), last: key(7) };
         let other = cache.fill_begin(&alone, &key(7), CommitNo(1)).unwrap();
         let id = cache.fill_begin(&ALL, &key(5), CommitNo(1)).unwrap();
@@ -241,7 +241,7 @@ fn a_changed_item_does_not_get_its_old_value_back() {
         change(cache, &[Edit::Replace { key: key(7), value: b"new" }]);
         let (snapshot, _) = copy(cache);
         assert!(cache.snapshot_done(snapshot, CommitNo(2)));
-        // The answer has come, and nobody has gone through the items yet: they stand in the way.
+        // The snapshot is durable but not processed yet, so its items still shadow the fill's.
         cache.fill_item(id, &key(6), b"six").unwrap();
         step_to_end(cache);
         assert!(cache.evict());
@@ -251,8 +251,8 @@ fn a_changed_item_does_not_get_its_old_value_back() {
 }
 
 #[test]
-fn a_stale_fill_is_begun_again_for_one_key_and_snapshots_of_others_leave_it_alone() {
-    roomy(|cache| {
+fn single_key_fill_survives_snapshot_of_other_keys() {
+    with_large_cache(|cache| {
         let alone = Range { first: key(9), last: key(9) };
         let other = cache.fill_begin(&alone, &key(9), CommitNo(1)).unwrap();
         cache.fill_end(other, &key(9)).unwrap();
@@ -268,11 +268,11 @@ fn a_stale_fill_is_begun_again_for_one_key_and_snapshots_of_others_leave_it_alon
 }
 
 #[test]
-fn a_fill_begun_before_its_keys_were_invalidated_is_thrown_away() {
-    roomy(|cache| {
+fn invalidation_makes_running_fill_stale() {
+    with_large_cache(|cache| {
         let id = cache.fill_begin(&ALL, &key(1), CommitNo(1)).unwrap();
         cache.fill_item(id, &key(1), b"one").unwrap();
-        // Of keys that it has brought already: those are dropped, the rest may come.
+        // Invalidating keys that are already filled drops them, and the fill continues.
         assert_eq!(cache.invalidate(&Range { first: FIRST, last: key(1) }, 10), More::No);
         cache.fill_item(id, &key(2), b"two").unwrap();
         assert!(read(cache, 1).is_err());
@@ -284,8 +284,8 @@ fn a_fill_begun_before_its_keys_were_invalidated_is_thrown_away() {
 }
 
 #[test]
-fn a_narrowed_fill_brings_what_is_left_of_it_and_stands_in_nobodys_way() {
-    roomy(|cache| {
+fn narrowed_fill_covers_only_its_new_range() {
+    with_large_cache(|cache| {
         let id = cache.fill_begin(&ALL, &key(5), CommitNo(1)).unwrap();
         cache.fill_narrow(id, &Range { first: key(3), last: LAST }).unwrap();
         cache.fill_narrow(id, &Range { first: FIRST, last: key(8) }).unwrap();
@@ -303,12 +303,12 @@ fn a_narrowed_fill_brings_what_is_left_of_it_and_stands_in_nobodys_way() {
 }
 
 #[test]
-fn a_fill_goes_over_to_a_newer_root_unless_it_is_stale() {
-    roomy(|cache| {
+fn fill_switches_to_newer_root_unless_stale() {
+    with_large_cache(|cache| {
         let id = cache.fill_begin(&ALL, &key(5), CommitNo(1)).unwrap();
         cache.note_root(CommitNo(3));
         cache.fill_renew(id, CommitNo(3)).unwrap();
-        // Its keys have been given up since it began: it must not bring them, whatever the root.
+        // Its keys were invalidated after it began, so it is stale under any root.
         assert_eq!(cache.invalidate(&Range { first: key(1), last: key(2) }, 10), More::No);
         assert_eq!(cache.fill_renew(id, CommitNo(4)), Err(FillEnd::Stale));
         let id = cache.fill_begin(&ALL, &key(5), CommitNo(4)).unwrap();
@@ -318,8 +318,8 @@ fn a_fill_goes_over_to_a_newer_root_unless_it_is_stale() {
 }
 
 #[test]
-fn what_is_known_wins_over_what_is_filled_in() {
-    roomy(|cache| {
+fn fill_does_not_override_known_keys() {
+    with_large_cache(|cache| {
         let alone = Range { first: key(7), last: key(8) };
         let first = cache.fill_begin(&alone, &key(7), CommitNo(1)).unwrap();
         let second = cache.fill_begin(&ALL, &key(5), CommitNo(1)).unwrap();
@@ -336,7 +336,7 @@ fn what_is_known_wins_over_what_is_filled_in() {
 
 #[test]
 fn a_corrupt_source_ends_a_fill() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         let range = Range { first: key(1), last: key(8) };
         let begin = |cache: &mut ItemCache<'_>, at| {
             let id = cache.fill_begin(&range, &key(at), CommitNo(1)).unwrap();
@@ -352,7 +352,7 @@ fn a_corrupt_source_ends_a_fill() {
         let id = begin(cache, 4);
         let long = [0; VALUE_BYTES_MAX + 1];
         assert_eq!(cache.fill_item(id, &key(3), &long), Err(FillEnd::TooLong));
-        // It has ended; its name finds nothing, not even once the slot has another fill.
+        // The id of an ended fill stays invalid, even when its slot is reused.
         let other = begin(cache, 4);
         assert_eq!(cache.fill_item(id, &key(3), b"three"), Err(FillEnd::Stale));
         assert_eq!(cache.fill_end(other, &key(8)), Ok(()));
@@ -364,7 +364,7 @@ fn a_corrupt_source_ends_a_fill() {
 
 #[test]
 fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a"), (2, b"b"), (3, b"c")]);
         let value = b"first";
         for number in 1..4 {
@@ -379,7 +379,7 @@ fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
         assert_eq!(cache.dirty_in(&two), both);
         assert!(cache.snapshot_done(snapshot, CommitNo(2)));
         assert_eq!(cache.begin_snapshot(), Err(NotNow::Busy));
-        // An answer that comes twice is no other snapshot's.
+        // A duplicate reply is ignored.
         assert!(!cache.snapshot_done(snapshot, CommitNo(3)));
         let one = Range { first: key(1), last: key(1) };
         assert_eq!(cache.dirty_in(&one), Dirty { open: None, in_flight: None });
@@ -392,8 +392,8 @@ fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
 }
 
 #[test]
-fn changes_wait_while_a_snapshot_is_copied_and_questions_do_not() {
-    roomy(|cache| {
+fn snapshot_copy_blocks_changes_but_not_lookups() {
+    with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a")]);
         create(cache, 5, b"five");
         create(cache, 6, b"six");
@@ -411,14 +411,14 @@ fn changes_wait_while_a_snapshot_is_copied_and_questions_do_not() {
 
 #[test]
 fn a_failed_snapshot_loses_nothing() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a")]);
         create(cache, 5, b"five");
         create(cache, 6, b"six");
         delete(cache, 1);
         let (snapshot, _) = copy(cache);
         create(cache, 7, b"seven");
-        // It has been copied, so it may be in a run for all we know.
+        // The item has been copied, so it may be in a run.
         delete(cache, 5);
         assert!(cache.snapshot_failed(snapshot));
         let failed = cache.dirty_in(&Range { first: key(6), last: key(6) });
@@ -438,7 +438,7 @@ fn a_failed_snapshot_loses_nothing() {
 
 #[test]
 fn an_item_that_never_left_the_cache_leaves_no_tombstone() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         fill(cache, 1, &[]);
         create(cache, 5, b"five");
         delete(cache, 5);
@@ -449,8 +449,8 @@ fn an_item_that_never_left_the_cache_leaves_no_tombstone() {
 }
 
 #[test]
-fn blind_items_answer_nothing_and_leave_when_durable() {
-    roomy(|cache| {
+fn blind_items_are_invisible_and_dropped_when_durable() {
+    with_large_cache(|cache| {
         let edits =
             [Edit::CreateBlind { key: key(1), value: b"one" }, Edit::DeleteBlind { key: key(2) }];
         change(cache, &edits);
@@ -471,11 +471,11 @@ fn blind_items_answer_nothing_and_leave_when_durable() {
     });
 }
 
-/// An item is written without having been read, and made durable; another mount deletes it. What a
-/// fill under the new root lets be read.
+/// Writes an item blindly, makes it durable, and lets another client delete it. Returns the item's
+/// value after a fill under the new root.
 fn deleted_by_another() -> Option<Vec<u8>> {
     let mut seen = None;
-    roomy(|cache| {
+    with_large_cache(|cache| {
         change(cache, &[Edit::CreateBlind { key: key(1), value: b"one" }]);
         let (snapshot, _) = copy(cache);
         assert!(cache.snapshot_done(snapshot, CommitNo(2)));
@@ -488,22 +488,23 @@ fn deleted_by_another() -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_another_mount_has_deleted_is_not_read_from_a_blind_write() {
+fn blind_write_does_not_hide_remote_delete() {
     assert_eq!(deleted_by_another(), None);
 }
 
 #[test]
-fn keeping_blind_items_would_show_what_others_have_deleted() {
+fn kept_blind_items_caught() {
     activate(Some(Mutant::WriteOnlyItemsKept));
     let seen = deleted_by_another();
     activate(None);
     assert_eq!(seen, Some(b"one".to_vec()));
 }
 
-/// A fill that nobody stopped when its lock was given up, and the keys became another lock's.
+/// The fill was not aborted when its lock was released, and its keys are now under a write-only
+/// lock.
 #[test]
 fn a_blind_change_makes_fills_of_its_key_stale() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         let id = cache.fill_begin(&ALL, &key(1), CommitNo(1)).unwrap();
         change(cache, &[Edit::CreateBlind { key: key(2), value: b"two" }]);
         assert_eq!(cache.fill_end(id, &LAST), Err(FillEnd::Stale));
@@ -513,8 +514,8 @@ fn a_blind_change_makes_fills_of_its_key_stale() {
 
 #[test]
 #[should_panic(expected = "invalidated while dirty")]
-fn to_invalidate_what_is_dirty_is_a_defect() {
-    roomy(|cache| {
+fn invalidating_dirty_item_panics() {
+    with_large_cache(|cache| {
         fill(cache, 1, &[]);
         create(cache, 5, b"five");
         let _ = cache.invalidate(&ALL, 10);
@@ -523,7 +524,7 @@ fn to_invalidate_what_is_dirty_is_a_defect() {
 
 #[test]
 fn a_change_is_all_or_nothing() {
-    roomy(|cache| {
+    with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a"), (2, b"b")]);
         let exists = [Edit::Delete { key: key(1) }, Edit::Create { key: key(2), value: b"x" }];
         assert_eq!(cache.plan(&exists).unwrap_err(), Stop::Fail(Error::Exists));
@@ -538,7 +539,7 @@ fn a_change_is_all_or_nothing() {
     });
 }
 
-/// The dirty budget is a budget: a change waits for a snapshot, and then fits.
+/// A change that exceeds the dirty budget waits for a snapshot, and then fits.
 #[test]
 fn a_full_dirty_budget_waits_for_the_snapshot() {
     with_cache(&Limits::least(CHANGE), |cache| {
@@ -558,10 +559,10 @@ fn a_full_dirty_budget_waits_for_the_snapshot() {
     });
 }
 
-/// With the least memory, an operation that looks at as many keys as it may, all over the tree, and
-/// then changes as many as it may, comes to its end; each key is missed once.
+/// With the smallest limits, an operation that reads the maximum number of scattered keys and then
+/// makes the largest change completes, and misses each key at most once.
 #[test]
-fn the_least_cache_makes_progress() {
+fn smallest_cache_makes_progress() {
     let mut tree: BTreeMap<Key, Vec<u8>> = BTreeMap::new();
     let mut random = SplitMix(3);
     for number in (0..4000).filter(|number| number % 3 != 0) {
@@ -613,9 +614,9 @@ fn the_least_cache_makes_progress() {
     });
 }
 
-/// A key that is asked for again and again stays known to be absent, whatever comes and goes.
+/// A frequently used negative lookup stays cached under eviction pressure.
 #[test]
-fn absence_that_is_used_stays_known() {
+fn hot_negative_lookup_stays_cached() {
     with_cache(&Limits::least(CHANGE), |cache| {
         let fill = |cache: &mut ItemCache<'_>, range: Range, items: &[u16]| {
             let id = cache.fill_begin(&range, &range.first, CommitNo(1)).unwrap();
@@ -632,7 +633,7 @@ fn absence_that_is_used_stays_known() {
     });
 }
 
-/// Room made ahead of need: afterwards the largest change evicts nothing.
+/// After `shrink`, the largest change evicts nothing.
 #[test]
 fn shrink_makes_room_for_a_change() {
     with_cache(&Limits::least(CHANGE), |cache| {
@@ -650,7 +651,7 @@ fn shrink_makes_room_for_a_change() {
 }
 
 #[test]
-fn limits_that_could_not_work_are_refused() {
+fn invalid_limits_are_rejected() {
     let least = Limits::least(CHANGE);
     assert_eq!(least.validate(), Ok(()));
     let altered = |alter: fn(&mut Limits)| {
@@ -670,9 +671,9 @@ fn limits_that_could_not_work_are_refused() {
     assert_eq!(altered(|l| l.change.items = u32::MAX), Err(LimitsError::Change));
 }
 
-/// What the documents of the limits say about bytes.
+/// Checks the sizes stated in the documentation of `Limits`.
 #[test]
-fn an_item_takes_the_bytes_stated() {
+fn memory_use_matches_documentation() {
     let measured = |alter: fn(&mut Limits)| {
         let mut limits = Limits::least(CHANGE);
         alter(&mut limits);
@@ -685,14 +686,14 @@ fn an_item_takes_the_bytes_stated() {
     assert_eq!(each(|limits| limits.items += 100_000), 112);
     assert_eq!(each(|limits| limits.chunks += 100_000), 68);
     assert_eq!(each(|limits| limits.ranges += 100_000), 151);
-    let ghosts = measured(|limits| limits.ghosts += 4800) - base;
-    assert!(ghosts.abs_diff(4800 * 2 / 3) <= 64, "{ghosts}");
+    let filter = measured(|limits| limits.ghosts += 4800) - base;
+    assert!(filter.abs_diff(4800 * 2 / 3) <= 64, "{filter}");
     assert_eq!(each(|limits| limits.fills += 100_000), 104);
 }
 
-/// Prints what the operations take; asserts only that they were done.
+/// A benchmark: prints the time per operation, and asserts only that the operations succeed.
 #[test]
-fn measured() {
+fn benchmark_operations() {
     const COUNT: u16 = 20_000;
     let mut limits = Limits::least(CHANGE);
     limits.items += u32::from(COUNT);
@@ -743,7 +744,7 @@ fn measured() {
 }
 
 #[test]
-fn keys_count_up_and_down() {
+fn key_successor_and_predecessor_carry() {
     let mut one = FIRST;
     one[26] = 1;
     assert_eq!(successor(&FIRST), Some(one));

@@ -1,43 +1,41 @@
-//! Which items have changed since the journal last asked.
+//! The list of items changed since the last journal entry.
 //!
 //! # Invariants
 //!
-//! * Each item with the flag for it is on the list. A slot on the list may have become free, or
-//!   another item's: the flag tells.
-//! * An item that the journal has copied is persistent, so that its deletion is a change too.
-//! * None of this makes an item clean.
-//!
-//! What this module deliberately doesn't know: whether there is a journal.
+//! * Every item with the `UNLOGGED` flag is on the list. A listed slot may have been freed or
+//!   reused, so the flag decides.
+//! * An item that the journal has copied is persistent, so deleting it leaves a tombstone.
+//! * Logging never makes an item clean.
 
 use super::{Copied, ItemCache, Key, PERSISTENT, TOMBSTONE, UNLOGGED};
 use crate::arena::{Arena, ArenaFull};
 use crate::mutant::{Mutant, is_active};
 
-/// Changed items that are remembered. More are worth a transaction.
+/// Capacity of the list. For more changes a transaction is the better choice.
 pub const UNLOGGED_MAX: u32 = 2048;
 
 /// The list.
 pub(super) struct Unlogged<'m> {
     slots: &'m mut [u32],
     len: usize,
-    is_overflown: bool,
+    has_overflowed: bool,
 }
 
 impl<'m> Unlogged<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Unlogged<'m>, ArenaFull> {
-        Ok(Unlogged { slots: arena.slice(UNLOGGED_MAX, |_| 0)?, len: 0, is_overflown: false })
+        Ok(Unlogged { slots: arena.slice(UNLOGGED_MAX, |_| 0)?, len: 0, has_overflowed: false })
     }
 }
 
 impl ItemCache<'_> {
-    /// Edits applied so far: tells of two moments which has seen more changes.
+    /// Number of edits applied so far; serves as a logical clock.
     #[must_use]
     pub fn edits(&self) -> u64 {
         self.counters.edits
     }
 
-    /// Puts the keys of the items that have changed since the last call into `keys`, in any order,
-    /// and says how many they are. None: they are too many, and forgotten all the same.
+    /// Stores the keys of the items changed since the last call in `keys`, unordered, and returns
+    /// their number. Returns `None` if there are too many. The list is cleared in either case.
     pub fn take_unlogged(&mut self, keys: &mut [Key]) -> Option<usize> {
         let listed = core::mem::take(&mut self.unlogged.len);
         let mut count = 0;
@@ -51,11 +49,11 @@ impl ItemCache<'_> {
                 count += 1;
             }
         }
-        let is_overflown = core::mem::take(&mut self.unlogged.is_overflown);
-        (!is_overflown && count <= keys.len()).then_some(count)
+        let has_overflowed = core::mem::take(&mut self.unlogged.has_overflowed);
+        (!has_overflowed && count <= keys.len()).then_some(count)
     }
 
-    /// The dirty item of this key, to be copied into the journal.
+    /// The dirty item with this key, for copying into the journal.
     pub fn log(&mut self, key: &Key) -> Option<Copied<'_>> {
         let id = self.index.find(key)?.id;
         let flags = &mut self.slots[id as usize].flags;
@@ -66,13 +64,13 @@ impl ItemCache<'_> {
         Some(Copied { key: *key, value: (!is_deleted).then(|| self.value(id)) })
     }
 
-    /// The item in this slot has changed.
+    /// Records that the item in this slot has changed.
     pub(super) fn note_unlogged(&mut self, id: u32) {
         let (flags, list) = (&mut self.slots[id as usize].flags, &mut self.unlogged);
         match list.slots.get_mut(list.len) {
             _ if *flags & UNLOGGED != 0 => {}
             Some(place) => (*place, *flags, list.len) = (id, *flags | UNLOGGED, list.len + 1),
-            None => list.is_overflown = true,
+            None => list.has_overflowed = true,
         }
     }
 }

@@ -1,11 +1,9 @@
-//! Values in chains of 64-byte chunks.
+//! Value storage in linked 64-byte chunks.
 //!
-//! A value of n bytes takes n / 64 chunks, rounded up, and nothing else: the waste is below 64
-//! bytes a value and 4 bytes of link a chunk, whatever the mix of sizes, and any free chunk serves
-//! any value. (Size classes would give slices in one piece, and run out of one class while others
-//! are idle.) Readers copy a value out, or go through its pieces.
-//!
-//! What this module deliberately doesn't know: whose value it is.
+//! A value of n bytes takes n / 64 chunks, rounded up. The overhead is under 64 bytes per value
+//! plus a 4-byte link per chunk, for any mix of sizes, and any free chunk can serve any value.
+//! (Size classes would give contiguous slices, but could exhaust one class while others are
+//! unused.) Readers copy a value out or iterate over its chunks.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::list::NONE;
@@ -24,14 +22,14 @@ pub(super) fn chunks_of(value_bytes: usize) -> u32 {
 /// The chunks.
 pub(super) struct Values<'m> {
     chunks: &'m mut [[u8; CHUNK_BYTES]],
-    /// The chunk after each one, in its value or among the free.
+    /// The next chunk of each chunk, in its value or in the free list.
     links: &'m mut [u32],
     free: u32,
     free_count: u32,
 }
 
 impl<'m> Values<'m> {
-    /// Carves `count` chunks.
+    /// Allocates `count` chunks.
     pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Values<'m>, ArenaFull> {
         let chunks = arena.slice(count, |_| [0; CHUNK_BYTES])?;
         let links = arena.slice(count, |index| index + 1)?;
@@ -46,7 +44,7 @@ impl<'m> Values<'m> {
     /// Stores a value, for which there must be room, and returns its first chunk.
     pub(super) fn store(&mut self, value: &[u8]) -> u32 {
         let mut head = NONE;
-        // Back to front, so that each chunk knows the one after it.
+        // Back to front, so that each chunk can link to its successor.
         for piece in value.chunks(CHUNK_BYTES).rev() {
             let id = self.free;
             self.free = self.links[id as usize];
@@ -58,8 +56,8 @@ impl<'m> Values<'m> {
         head
     }
 
-    /// Gives the chunks of a value back, as one piece of the list of free ones. A value of one
-    /// chunk, as most are, is not looked at for that.
+    /// Frees a value by splicing its chunks onto the free list. For a single chunk, the common
+    /// case, no link is read.
     pub(super) fn forfeit(&mut self, head: u32, len: u16) {
         let count = chunks_of(usize::from(len));
         if count > 0 {
@@ -77,7 +75,7 @@ impl<'m> Values<'m> {
         core::iter::successors(Some(head), after).take(count as usize)
     }
 
-    /// The chunks of no value.
+    /// The free chunks.
     #[cfg(test)]
     pub(super) fn free_chunks(&self) -> impl Iterator<Item = u32> {
         self.chunks(self.free, self.free_count)
@@ -89,7 +87,7 @@ impl<'m> Values<'m> {
     }
 }
 
-/// The value of a cached item; as an iterator, the rest of it in pieces.
+/// The value of a cached item. As an iterator, it yields the remaining bytes chunk by chunk.
 #[derive(Clone, Copy)]
 pub struct Value<'a> {
     chunks: &'a [[u8; CHUNK_BYTES]],
@@ -111,7 +109,7 @@ impl Value<'_> {
         self.left == 0
     }
 
-    /// Copies as much of it as fits and returns what was written to.
+    /// Copies as much as fits and returns the filled part of the buffer.
     pub fn copy_to<'b>(&self, buffer: &'b mut [u8]) -> &'b mut [u8] {
         let len = buffer.len().min(self.len());
         let buffer = &mut buffer[..len];

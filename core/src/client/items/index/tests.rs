@@ -1,4 +1,4 @@
-//! The index against a map.
+//! Tests of the index against a `BTreeMap`.
 
 extern crate std;
 
@@ -85,9 +85,9 @@ fn config() -> ProptestConfig {
 proptest! {
     #![proptest_config(config())]
 
-    /// It does what a map does, with every structural invariant intact.
+    /// The index behaves like a map and keeps its structural invariants.
     #[test]
-    fn it_is_a_map(ops in ops()) {
+    fn index_matches_btree_map(ops in ops()) {
         with_index(ENTRIES, |index| {
             let mut model = BTreeMap::<Key, (u8, u32)>::new();
             for (id, op) in ops.into_iter().enumerate() {
@@ -137,9 +137,9 @@ proptest! {
     }
 }
 
-/// Ascending, descending and random insertion and removal all stay within the nodes carved.
+/// Ascending, descending and random insertion and removal all stay within `nodes_max`.
 #[test]
-fn the_nodes_carved_are_enough() {
+fn nodes_max_suffices_for_any_order() {
     for entries in [1u32, 15, 16, 17, 31, 32, 33, 255, 256, 257, 513, 4096, 5000] {
         with_index(entries, |index| {
             let numbers: Vec<u16> = (0..entries as u16).collect();
@@ -159,7 +159,7 @@ fn the_nodes_carved_are_enough() {
     }
 }
 
-/// The alternative: a treap over slot numbers, whose keys stand in the slots.
+/// The alternative design: a treap over slot numbers, with the keys in the slots.
 struct Treap {
     slots: Vec<(Key, u64, [u32; 2])>,
     root: u32,
@@ -194,10 +194,10 @@ impl Treap {
     }
 }
 
-/// Why it is a B+-tree: prints what a search and an insertion take, beside a treap over slot
-/// numbers and the standard library's map. Asserts only that all three find everything.
+/// A benchmark that justifies the B+-tree: prints search and insertion times next to those of a
+/// treap and of the standard library's map. Asserts only that all three find every key.
 #[test]
-fn measured_beside_the_alternatives() {
+fn benchmark_against_treap_and_btree_map() {
     for count in [1u64 << 12, 1 << 17] {
         let mut random = SplitMix(1);
         let keys: Vec<Key> = (0..count)

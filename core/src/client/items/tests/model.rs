@@ -1,5 +1,5 @@
-//! The cache against a model: a map of what is there, a map for each root there ever was, and sets
-//! of the keys that are dirty. Every answer must be what the model says, or a miss.
+//! Model test of the item cache. The model has a map of the live items, a map for each root, and
+//! sets of dirty keys. Every lookup must match the model or miss.
 
 extern crate std;
 
@@ -22,16 +22,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
 use std::vec::Vec;
 
-/// Keys under each lock that lets read, and such locks.
+/// Keys per readable lock, and the number of such locks.
 const KEYS: u8 = 24;
 const LOCKS: u8 = 4;
-/// Keys under the lock that only lets write.
+/// Keys under the write-only lock.
 const BLIND_KEYS: u8 = 8;
 
 type Items = BTreeMap<Key, Vec<u8>>;
 
-/// Under every other lock these are the entries of a directory, of which two names at a time have
-/// the same hash.
+/// Under odd locks the keys are directory entries, with two names per hash.
 fn key(lock: u8, number: u8) -> Key {
     let (mut key, number) = (FIRST, number % KEYS);
     (key[0], key[3]) = (3, lock % LOCKS);
@@ -66,10 +65,10 @@ enum Op {
     Prev(u8, u8, u8),
     /// Edits of these keys; the bool says whether to delete what exists.
     Change(Vec<(u8, u8, bool)>, u16),
-    /// Edits that are refused if what they assume is wrong.
+    /// Edits that must fail if their precondition is false.
     Assume(u8, u8, u8),
     Blind(u8, bool, u16),
-    /// Lock, key, how many roots ago, whether the key alone.
+    /// Lock, key, age of the root, and whether to fill only that key.
     FillBegin(u8, u8, u8, bool),
     FillItems(u8, u8),
     FillRest(u8),
@@ -113,7 +112,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Limits from the least that work to a few times that.
+/// Limits from the smallest valid ones to a few times those.
 fn limits() -> impl Strategy<Value = Limits> {
     let extra = || prop_oneof![Just(0u32), 0..40u32];
     ([extra(), extra(), extra(), extra(), extra()], 0..3u32).prop_map(|(extra, fills)| {
@@ -148,16 +147,16 @@ struct Reading {
     last: Key,
 }
 
-/// What is true.
+/// The expected state.
 struct Model {
     /// Every root's items.
     roots: Vec<Items>,
     root_min: usize,
-    /// What this mount sees under its locks, and what it has written blindly.
+    /// The items that this client sees under its locks, and those it has written blindly.
     live: Items,
     /// Dirty in the open generation.
     open: BTreeSet<Key>,
-    /// In the snapshot, and not told of its end yet.
+    /// In the snapshot, and not yet processed by `step`.
     snapshot: BTreeSet<Key>,
     /// The snapshot's copies.
     copies: BTreeMap<Key, Option<Vec<u8>>>,
@@ -361,7 +360,7 @@ impl Model {
         Ok(())
     }
 
-    /// Edits that may be wrong about what exists.
+    /// Plans an edit whose precondition may be false.
     fn assume(&mut self, cache: &mut ItemCache<'_>, key: Key, kind: u8) -> Outcome {
         let exists = self.live.contains_key(&key);
         let (edit, wrong) = match kind {
@@ -393,7 +392,7 @@ impl Model {
             false => self.live.insert(key, value),
         };
         self.open.insert(key);
-        // It answers no question, now or later.
+        // A blind item is never visible to lookups.
         prop_assert!(cache.lookup(&key).is_err());
         Ok(())
     }
@@ -506,7 +505,7 @@ impl Model {
 
     fn snapshot_done(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
         let Phase::InFlight(snapshot) = self.phase else {
-            // Whatever this answers, it isn't the one in flight.
+            // No snapshot is in flight, so the reply must be ignored.
             let root = CommitNo(self.root_min as u64);
             prop_assert!(!cache.snapshot_done(Generation(0), root));
             return Ok(());
@@ -554,8 +553,8 @@ impl Model {
         Ok(())
     }
 
-    /// Gives a lock up if nothing dirty is under it, lets another mount change some of its items,
-    /// and takes it again.
+    /// Releases a lock if nothing under it is dirty, lets another client change some of its items,
+    /// and acquires it again.
     fn revoke(&mut self, cache: &mut ItemCache<'_>, lock: u8, seed: u8) -> Outcome {
         let range = lock_range(lock);
         let has = |keys: &BTreeSet<Key>| keys.range(range.first..=range.last).next().is_some();
@@ -588,13 +587,13 @@ impl Model {
         Ok(())
     }
 
-    /// What must hold whenever nothing is going on.
+    /// Checks the invariants that hold between operations.
     fn check(&self, cache: &mut ItemCache<'_>) -> Outcome {
         audit(cache);
         let dirty: BTreeSet<&Key> = self.open.union(&self.snapshot).collect();
         prop_assert_eq!(cache.usage().dirty_items as usize, dirty.len());
         prop_assert_eq!(cache.usage().fills as usize, self.reading.len());
-        // Blind items leave when they are durable; nothing else lies there.
+        // The blind key range holds only dirty items.
         let blind = dirty.iter().filter(|key| is_blind(key)).count();
         let mut cached = 0;
         let mut at = FIRST;
@@ -603,7 +602,7 @@ impl Model {
             at = crate::client::items::key::successor(&entry.key).unwrap();
         }
         prop_assert_eq!(cached, blind);
-        // The model itself: what is not dirty is what the newest root has.
+        // Self-check of the model: clean items match the newest root.
         let clean = |(key, _): &(&Key, &Vec<u8>)| !dirty.contains(key) && !is_blind(key);
         let in_tree = self.roots[self.newest()].iter().filter(clean);
         if self.phase == Phase::Idle {
@@ -625,7 +624,7 @@ fn play(limits: &Limits, ops: &[Op], mutant: Option<Mutant>) -> Result<Counters,
             model.check(&mut cache)?;
         }
     }
-    // In the end everything can become durable, and is then what the tree has.
+    // Finally, everything can become durable, and the tree then matches the live items.
     while model.phase != Phase::Idle || !model.open.is_empty() {
         for op in [Op::SnapshotBegin, Op::Copy(255), Op::SnapshotDone, Op::Step(255)] {
             model.run(&mut cache, &op)?;
@@ -647,7 +646,7 @@ fn config(cases: u32) -> ProptestConfig {
     ProptestConfig { cases, failure_persistence: None, ..Default::default() }
 }
 
-/// What the runs of a test went through, together.
+/// Adds one run's counters to the total.
 fn sum(total: &mut Counters, run: &Counters) {
     let pairs = [
         (&mut total.hits, run.hits),
@@ -669,7 +668,7 @@ fn sum(total: &mut Counters, run: &Counters) {
 }
 
 #[test]
-fn every_answer_is_true_or_a_miss() {
+fn every_lookup_matches_model_or_misses() {
     let total = RefCell::new(Counters::default());
     let mut runner = TestRunner::new(config(300));
     let result = runner.run(&(limits(), ops()), |(limits, ops)| {
@@ -679,7 +678,7 @@ fn every_answer_is_true_or_a_miss() {
     let total = total.into_inner();
     std::println!("{total:#?}");
     result.unwrap();
-    // A test in which this never happens tests nothing.
+    // Coverage: each of these cases must have occurred.
     assert!(total.hits > 0 && total.negative_hits > 0 && total.misses > 0);
     assert!(total.ghost_hits > 0);
     assert!(total.fills > 0 && total.fills_stale > 0 && total.items_refused > 0);
@@ -687,8 +686,8 @@ fn every_answer_is_true_or_a_miss() {
     assert!(total.snapshots > 0 && total.snapshots_failed > 0);
 }
 
-/// Whether the same test notices this mistake.
-fn is_noticed(mutant: Mutant) -> bool {
+/// Whether the model test catches this mutant.
+fn is_caught(mutant: Mutant) -> bool {
     let config = ProptestConfig { max_shrink_iters: 0, ..config(300) };
     let mut runner = TestRunner::new_with_rng(
         config.clone(),
@@ -700,16 +699,16 @@ fn is_noticed(mutant: Mutant) -> bool {
 }
 
 #[test]
-fn a_fill_under_an_old_root_would_be_seen() {
-    assert!(is_noticed(Mutant::FillUnderOldRoot));
+fn fill_under_old_root_caught() {
+    assert!(is_caught(Mutant::FillUnderOldRoot));
 }
 
 #[test]
-fn a_name_whose_entry_left_no_trace_would_seem_free() {
-    assert!(is_noticed(Mutant::GhostForgotten));
+fn evicted_name_missing_from_filter_caught() {
+    assert!(is_caught(Mutant::GhostForgotten));
 }
 
 #[test]
-fn a_name_made_by_another_mount_would_seem_free() {
-    assert!(is_noticed(Mutant::GhostsOutliveLock));
+fn name_filter_outliving_lock_caught() {
+    assert!(is_caught(Mutant::GhostsOutliveLock));
 }
