@@ -1,7 +1,7 @@
-//! What a mount is asked to do, and what it answers: POSIX file operations as plain data.
+//! Requests to a mount and its replies: POSIX file operations as plain data.
 //!
-//! A platform (the FUSE front-end, the simulator) turns whatever its users say into a [`Request`]
-//! and hands it to the mount's core, which takes it through these states:
+//! A platform (the FUSE front end, the simulator) translates each call into a [`Request`] and
+//! submits it to the core, which takes it through these states:
 //!
 //! ```text
 //!                 Request                                 Answer::Done
@@ -9,20 +9,19 @@
 //!                                    |            ^
 //!                Answer::Transfer    |            |   Resume::Transferred
 //!                Answer::Ask         v            |   Resume::Verdict
-//!                                 the platform's turn
+//!                                 the platform acts
 //! ```
 //!
 //! # Invariants
 //!
-//! * Every request gets exactly one [`Answer::Done`], and its lent memory comes back with it. Only
-//!   [`Op::Forget`] gets no answer.
-//! * File data never passes through the core. A [`Transfer`] says which blocks of the device hold
-//!   the bytes, or are to hold them; the core keeps what it names (locks, blocks) until the
-//!   platform says that it has moved the data. So data is on the device before metadata names it.
-//! * Either the whole request happens or, with an error, nothing of it. Only a transfer may be
-//!   shorter than was asked for.
-//! * Whoever may not do something is told so, and nothing happens: by the platform, if it checks,
-//!   else by the core.
+//! * Every request but [`Op::Forget`] gets exactly one [`Answer::Done`], which returns its buffer.
+//! * File data never passes through the core. A [`Transfer`] lists the device blocks to read or
+//!   write, and the core keeps the locks and blocks until the platform reports completion. So data
+//!   is on the device before metadata refers to it.
+//! * A request either takes effect completely or fails without effect. Only a read or write may be
+//!   short.
+//! * A request without permission fails without effect. The platform checks that if it can, and
+//!   otherwise the core does.
 //!
 //! # Permissions
 //!
@@ -39,36 +38,33 @@
 //! where they decide. So a user may have any number of groups, and most requests ask nothing. An
 //! answer holds for one request.
 //!
-//! *Search* below means: the caller may search (execute) the directory. *Change* means: search, and
-//! write. A **sticky** directory lets only its owner, the owner of what is named, and user 0 remove
-//! or replace an entry ([`OpError::NotPermitted`]).
+//! Below, *Search* means that the caller needs execute permission on the directory, and *Change*
+//! that it needs execute and write permission. In a **sticky** directory only the directory's
+//! owner, the inode's owner and root may remove or replace an entry ([`OpError::NotPermitted`]).
 //!
 //! # Protection
 //!
-//! What an inode's [`Protection`](crate::format::item::Protection) forbids is refused to everybody
-//! with [`OpError::NotPermitted`], also through files that were open before. Of an immutable inode
-//! only the protection changes. One that is append-only is opened for appending and appended to,
-//! gets space, entries, and both times set to now; and nothing else.
+//! An inode's [`Protection`](crate::format::item::Protection) flags apply to every caller, even
+//! through files that were already open; a violation fails with [`OpError::NotPermitted`]. On an
+//! immutable inode only the flags can change. An append-only inode allows only opening for append,
+//! appending, allocating space, adding entries, and setting both times to now.
 //!
 //! # Times
 //!
-//! "atime", "mtime" and "ctime" below say which times of which inode become [`Request::now`].
-//! A read leaves atime alone; a platform that keeps access times submits [`Op::UpdateAtime`].
+//! Below, "atime", "mtime" and "ctime" list the timestamps that are set to [`Request::now`]. A read
+//! does not update atime; a platform that keeps access times submits [`Op::UpdateAtime`].
 //!
 //! # Set-user-ID and set-group-ID
 //!
-//! *Clears set-ID* below means: set-user-ID is cleared, and set-group-ID if the group may execute
-//! or the caller isn't in it. A write and a truncation do so when the request says so
-//! (`clear_setid`): the kernel knows whether its caller is exempt. An allocation does for all but
-//! user 0; a change of owner or group of anything but a directory always, where user 0 counts as a
-//! member of every group.
+//! Below, *Clears set-ID* means that set-user-ID is cleared, and also set-group-ID if the file is
+//! group-executable or the caller is not in its group. A write or truncation does so if
+//! `clear_setid` is set, because the kernel knows whether its caller is exempt. An allocation does
+//! so for all callers but root. A change of owner or group of a non-directory always does, with
+//! root counting as a member of every group.
 //!
-//! Each of these, with `clear_setid` or without, also takes away the capabilities of a program (its
-//! attribute `security.capability`). They go first: a request that then fails has done that much.
-//! A change of no attribute, by the owner or user 0, clears set-ID as one of the owner does.
-//!
-//! What this module deliberately doesn't know: who asks, through which library, and what an errno
-//! is.
+//! Each of these also removes the file's capabilities (the xattr `security.capability`), regardless
+//! of `clear_setid`. That happens first, and is not undone if the request then fails. An empty
+//! setattr by the owner or root clears set-ID like a change of owner.
 
 use crate::format::Ino;
 use crate::format::item::{SYMLINK_BYTES_MAX, Time, XATTR_BYTES_MAX};
@@ -94,110 +90,108 @@ pub use reply::{Attr, OpError, Reply, Statfs};
 pub use reply_ttl::{Seen, Valid};
 pub use transfer::{Direction, Place, STRETCHES_MAX, Stretch, Transfer};
 
-/// Bytes of lent memory that are enough for any [`Op::Readlink`] and [`Op::Symlink`].
+/// Buffer size that suffices for any [`Op::Readlink`] and [`Op::Symlink`].
 pub const TARGET_BYTES_MAX: usize = SYMLINK_BYTES_MAX as usize;
 
-/// Bytes of lent memory that are enough for any [`Op::Getxattr`] and [`Op::Setxattr`].
+/// Buffer size that suffices for any [`Op::Getxattr`] and [`Op::Setxattr`].
 pub const VALUE_BYTES_MAX: usize = XATTR_BYTES_MAX;
 
-/// Most bytes a request reads or writes.
+/// Maximum length of a read or write.
 pub const IO_BYTES_MAX: u32 = 1 << 20;
 
-/// The platform's name for a request in flight. Not used again while it is.
+/// The platform's id of a request, unique among requests in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// The core's name for an open file or directory.
+/// The core's id of an open file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(pub u64);
 
-/// Memory that travels with a request: the core's while it has the request, the platform's before
-/// and after.
+/// The buffer of a request. The core owns it until the request is done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lent<B> {
     /// The memory.
     pub buf: B,
-    /// How many bytes at its start are meant: of what the request brings, or of what the answer
-    /// does.
+    /// Number of valid bytes at its start: the request's input, or the reply's output.
     pub len: usize,
 }
 
-/// A request. `B` is how memory is lent: `&'m mut [u8]` to a core.
+/// A request. `B` is the buffer type: `&'m mut [u8]` in the core.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request<B> {
-    /// Who asks.
+    /// The caller's credentials.
     pub caller: Caller,
-    /// The platform's wall clock: what times become.
+    /// The platform's wall clock time, used for timestamps.
     pub now: Time,
-    /// What is asked.
+    /// The operation.
     pub op: Op,
-    /// Memory for the operations that say so.
+    /// The buffer, for operations that take one.
     pub lent: Option<Lent<B>>,
 }
 
-/// What the core says about a request.
+/// A message from the core about a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
 pub enum Answer<B> {
-    /// It is finished.
+    /// The request has finished.
     Done {
-        /// How it ended.
+        /// Its result.
         result: Result<Reply, OpError>,
-        /// The memory that was lent, with what the operation says in it.
+        /// The request's buffer, with the operation's output.
         lent: Option<Lent<B>>,
-        /// What may be believed of it without asking again.
+        /// How long the kernel may cache the reply.
         valid: Valid,
     },
-    /// Move file data, then say [`Resume::Transferred`].
+    /// Transfer file data, then send [`Resume::Transferred`].
     Transfer(Transfer),
     /// Answer a question about the caller: [`Resume::Verdict`].
     Ask(Caller, Question),
 }
 
-/// What the platform says about a request in flight.
+/// A message from the platform about a request in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resume {
-    /// The transfer has ended. A write is not yet durable: that is what [`Op::Fsync`] is for. Its
-    /// data may even be [behind](super::mount::Mount::note_behind).
+    /// The transfer has ended. A write is not durable until [`Op::Fsync`], and its data may still
+    /// be in [write-behind](super::mount::Mount::note_behind).
     Transferred(Result<(), IoError>),
     /// The answer to [`Answer::Ask`].
     Verdict(Question, Verdict),
-    /// Nobody may be waiting for the answer any more: a signal has come. A request that isn't over
-    /// soon afterwards ends with [`OpError::Interrupted`] if it has changed nothing yet, or is a
-    /// short write; any other goes on. It is answered in any case.
+    /// The caller has received a signal. A request that does not finish soon afterwards fails with
+    /// [`OpError::Interrupted`] if it has changed nothing, or ends as a short write; any other
+    /// continues. It is answered in any case.
     Interrupted,
 }
 
-/// A file operation. Errors that any of them may end with: [`Io`](OpError::Io),
-/// [`Stale`](OpError::Stale) (no such inode), [`Interrupted`](OpError::Interrupted),
-/// [`ReadOnly`](OpError::ReadOnly) (if it changes anything), [`NoSpace`](OpError::NoSpace) (if it
-/// takes any); and of those that name an entry in a directory,
-/// [`NotDirectory`](OpError::NotDirectory) and [`AccessDenied`](OpError::AccessDenied).
+/// A file operation. Any operation may fail with [`Io`](OpError::Io), [`Stale`](OpError::Stale) (no
+/// such inode), [`Interrupted`](OpError::Interrupted), [`ReadOnly`](OpError::ReadOnly) (if it
+/// writes) or [`NoSpace`](OpError::NoSpace) (if it allocates). One that names a directory entry may
+/// also fail with [`NotDirectory`](OpError::NotDirectory) or
+/// [`AccessDenied`](OpError::AccessDenied).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and a slot must hold the largest")]
 pub enum Op {
-    /// Finds an entry. Search. [`Reply::Entry`], which counts as one lookup of the inode, so that
-    /// it stays usable by number until forgotten, also when its last name goes.
+    /// Looks up an entry. Search. [`Reply::Entry`], which counts as one lookup: the inode stays
+    /// usable by number until it is forgotten, even if it is unlinked.
     Lookup {
         /// The directory.
         dir: Ino,
         /// The entry's name.
         name: NameBuf,
     },
-    /// Gives lookups back. Not answered, never fails.
+    /// Decrements an inode's lookup count. Has no reply and never fails.
     Forget {
         /// The inode.
         ino: Ino,
-        /// How many.
+        /// The number of lookups to drop.
         lookups: u64,
     },
-    /// Finds an inode by its number, or the directory that a directory is in, for who has kept the
-    /// number: on whatever mount, after whatever time. No permission needed. [`Reply::Entry`], as
-    /// [`Op::Lookup`]; [`Stale`](OpError::Stale) if there is no such inode any more.
+    /// Looks up an inode, or a directory's parent, by a number that may come from any client at any
+    /// earlier time. No permission needed. [`Reply::Entry`], as for [`Op::Lookup`];
+    /// [`Stale`](OpError::Stale) if the inode no longer exists.
     Find {
         /// The inode.
         ino: Ino,
-        /// The directory it is in, instead.
+        /// Return its parent directory instead.
         parent: bool,
     },
     /// Attributes. No permission needed. [`Reply::Attr`].
@@ -205,17 +199,18 @@ pub enum Op {
         /// The inode.
         ino: Ino,
     },
-    /// Changes attributes, all or none. ctime. [`Reply::Attr`]. See [`SetAttr`].
+    /// Changes attributes atomically. ctime. [`Reply::Attr`]. See [`SetAttr`].
     Setattr {
         /// The inode.
         ino: Ino,
-        /// The open file through which it is done: then `size` needs no permission.
+        /// The open file, if the call used one; `size` then needs no permission.
         handle: Option<Handle>,
-        /// What changes.
+        /// The new attributes.
         set: SetAttr,
     },
-    /// Whether the caller may do all of this; [`AccessDenied`](OpError::AccessDenied) if not.
-    /// Execution of a file by user 0 needs one execute bit. [`Reply::Empty`].
+    /// Checks that the caller has all permissions in `mask`;
+    /// [`AccessDenied`](OpError::AccessDenied) if not. Root needs one execute bit to execute a
+    /// file. [`Reply::Empty`].
     Access {
         /// The inode.
         ino: Ino,
@@ -228,14 +223,14 @@ pub enum Op {
         /// The inode.
         ino: Ino,
     },
-    /// A symlink's target, into the lent memory. [`Invalid`](OpError::Invalid) for anything else.
-    /// [`Reply::Bytes`].
+    /// Reads a symlink's target into the buffer. [`Invalid`](OpError::Invalid) for other file
+    /// types. [`Reply::Bytes`].
     Readlink {
         /// The symlink.
         ino: Ino,
     },
-    /// Makes a symlink whose target is in the lent memory, with all permissions. As [`Op::Mknod`].
-    /// [`NameTooLong`](OpError::NameTooLong) for a longer target than [`TARGET_BYTES_MAX`],
+    /// Creates a symlink with mode 0777 and the target in the buffer. As [`Op::Mknod`].
+    /// [`NameTooLong`](OpError::NameTooLong) for a target longer than [`TARGET_BYTES_MAX`],
     /// [`NotFound`](OpError::NotFound) for an empty one.
     Symlink {
         /// The directory.
@@ -243,10 +238,10 @@ pub enum Op {
         /// The name.
         name: NameBuf,
     },
-    /// Makes an inode that isn't a directory. Change. Directory: mtime, ctime. The caller owns it;
-    /// its group is the directory's if that is set-group-ID, else the caller's. [`Reply::Entry`].
-    /// Fails with [`Exists`](OpError::Exists), [`NotFound`](OpError::NotFound) if the directory is
-    /// removed; only user 0 makes devices ([`NotPermitted`](OpError::NotPermitted)).
+    /// Creates a non-directory inode. Change. Directory: mtime, ctime. The caller owns it; its
+    /// group is the directory's if that is set-group-ID, else the caller's. [`Reply::Entry`]. Fails
+    /// with [`Exists`](OpError::Exists), or [`NotFound`](OpError::NotFound) if the directory is
+    /// removed. Only root may create devices ([`NotPermitted`](OpError::NotPermitted)).
     Mknod {
         /// The directory.
         dir: Ino,
@@ -254,11 +249,11 @@ pub enum Op {
         name: NameBuf,
         /// Permissions.
         mode: NewMode,
-        /// What to make.
+        /// The file type.
         node: NewNode,
     },
-    /// Makes a directory. As [`Op::Mknod`]; the directory's nlink grows, which
-    /// [`TooManyLinks`](OpError::TooManyLinks) may forbid. Inherits set-group-ID.
+    /// Creates a directory. As [`Op::Mknod`]; also increments the parent's nlink
+    /// ([`TooManyLinks`](OpError::TooManyLinks)). Inherits set-group-ID.
     Mkdir {
         /// The directory.
         dir: Ino,
@@ -267,10 +262,10 @@ pub enum Op {
         /// Permissions.
         mode: NewMode,
     },
-    /// Makes a regular file and opens it, whatever its permissions; opens what exists instead, as
-    /// [`Op::Open`], unless `exclusive` ([`Exists`](OpError::Exists)). A [checked](Caller::checked)
-    /// caller is first told [`Stale`](OpError::Stale) then, so that its kernel checks the file.
-    /// [`Reply::Created`].
+    /// Creates a regular file and opens it, regardless of its mode. If the name exists, opens that
+    /// file as [`Op::Open`] does, unless `exclusive` ([`Exists`](OpError::Exists)). A
+    /// [checked](Caller::checked) caller then first gets [`Stale`](OpError::Stale), so that its
+    /// kernel checks the file. [`Reply::Created`].
     Create {
         /// The directory.
         dir: Ino,
@@ -283,18 +278,17 @@ pub enum Op {
         /// Fail if the name exists.
         exclusive: bool,
     },
-    /// Makes a regular file without a name, as in this directory, and opens it. Change.
-    /// [`Reply::Created`]. [`Op::Link`] may give it its first name; if none does, it goes when it
-    /// is closed.
+    /// Creates an unnamed regular file, as if in this directory, and opens it. Change.
+    /// [`Reply::Created`]. It is deleted at close unless [`Op::Link`] has given it a name.
     Tmpfile {
         /// The directory.
         dir: Ino,
         /// Permissions.
         mode: NewMode,
     },
-    /// Removes a name that isn't a directory's ([`IsDirectory`](OpError::IsDirectory)). Change,
-    /// sticky. Directory: mtime, ctime. Inode: ctime. What has no name left lives on while any
-    /// mount has it open. [`Reply::Empty`].
+    /// Removes a non-directory entry ([`IsDirectory`](OpError::IsDirectory)). Change, sticky.
+    /// Directory: mtime, ctime. Inode: ctime. An unlinked inode exists while any client has it
+    /// open. [`Reply::Empty`].
     Unlink {
         /// The directory.
         dir: Ino,
@@ -308,30 +302,29 @@ pub enum Op {
         /// The name.
         name: NameBuf,
     },
-    /// Moves an entry, replacing what has the new name. Change in both directories, and of a
-    /// directory that gets another parent; sticky in both. Directories: mtime, ctime. The inode and
-    /// what is replaced: ctime. A directory replaces only an empty one
-    /// ([`NotEmpty`](OpError::NotEmpty), [`NotDirectory`](OpError::NotDirectory)), another inode
-    /// only another ([`IsDirectory`](OpError::IsDirectory)); a directory can't move below itself
-    /// ([`Invalid`](OpError::Invalid)), nor replace one it lies in
-    /// ([`NotEmpty`](OpError::NotEmpty)). Nothing happens when both names are of one inode.
+    /// Moves an entry, replacing any entry with the new name. Change on both directories, and on a
+    /// directory that gets another parent; sticky in both. Directories: mtime, ctime. Moved and
+    /// replaced inode: ctime. A directory can replace only an empty directory
+    /// ([`NotEmpty`](OpError::NotEmpty), [`NotDirectory`](OpError::NotDirectory)), and a
+    /// non-directory only a non-directory ([`IsDirectory`](OpError::IsDirectory)). A directory
+    /// cannot move below itself ([`Invalid`](OpError::Invalid)) or replace its ancestor
+    /// ([`NotEmpty`](OpError::NotEmpty)). Does nothing if both names refer to the same inode.
     /// [`Reply::Empty`].
     Rename {
         /// The directory of the entry.
         dir: Ino,
         /// The entry's name.
         name: NameBuf,
-        /// The directory it goes to.
+        /// The target directory.
         to_dir: Ino,
         /// Its new name.
         to_name: NameBuf,
-        /// What to do about what has the new name.
+        /// How to treat an existing target.
         mode: RenameMode,
     },
-    /// Gives an inode that isn't a directory ([`NotPermitted`](OpError::NotPermitted)) one more
-    /// name. Change. Directory: mtime, ctime. Inode: ctime. [`NotFound`](OpError::NotFound) if it
-    /// has lost its last name, [`Exists`](OpError::Exists),
-    /// [`TooManyLinks`](OpError::TooManyLinks).
+    /// Adds a hard link to a non-directory ([`NotPermitted`](OpError::NotPermitted)). Change.
+    /// Directory: mtime, ctime. Inode: ctime. [`NotFound`](OpError::NotFound) if it has lost its
+    /// last link, [`Exists`](OpError::Exists), [`TooManyLinks`](OpError::TooManyLinks).
     /// [`Reply::Entry`].
     Link {
         /// The inode.
@@ -341,16 +334,16 @@ pub enum Op {
         /// The new name.
         name: NameBuf,
     },
-    /// Opens a file, with the permission for it, and truncates it if asked for: as [`Op::Setattr`]
-    /// of the size. [`Reply::Opened`].
+    /// Opens a file after checking permission, and optionally truncates it as [`Op::Setattr`] does.
+    /// [`Reply::Opened`].
     Open {
         /// The file.
         ino: Ino,
-        /// How.
+        /// The open flags.
         how: OpenHow,
     },
-    /// Closes a handle of [`Op::Open`] or [`Op::Create`], after space that was reserved ahead of a
-    /// growing file has gone back, for which it may wait. [`Reply::Empty`].
+    /// Closes a handle of [`Op::Open`] or [`Op::Create`]. It first frees the file's speculative
+    /// preallocation, and may wait for that. [`Reply::Empty`].
     Release {
         /// The file.
         ino: Ino,
@@ -362,11 +355,11 @@ pub enum Op {
         /// The directory.
         ino: Ino,
     },
-    /// Entries, as many as fit, into the lent memory: see [`EntryWriter`]. "." and ".." are at
-    /// positions 0 and 1, others where they were put when they were made: who resumes at
-    /// [`ListEntry::next`] sees each name that exists all the time exactly once, whatever is made,
-    /// removed and renamed meanwhile. What is made after the list was begun, at position 0 or by
-    /// opening the directory, isn't in it. [`Reply::Bytes`], of which there are none at the end.
+    /// Lists as many entries as fit into the buffer: see [`EntryWriter`]. "." and ".." are at
+    /// positions 0 and 1; other entries keep the position that they got at creation. So a listing
+    /// that resumes at [`ListEntry::next`] returns each name that exists throughout exactly once,
+    /// despite concurrent creates, removes and renames. It omits entries created after it began (at
+    /// position 0, or at opendir). [`Reply::Bytes`], with no bytes at the end.
     Readdir {
         /// The directory.
         ino: Ino,
@@ -374,7 +367,7 @@ pub enum Op {
         handle: Handle,
         /// Position to start at: 0, or [`ListEntry::next`].
         from: u64,
-        /// Give attributes too. Each entry but "." and ".." then counts as a lookup.
+        /// Include attributes. Each entry but "." and ".." then counts as a lookup.
         plus: bool,
     },
     /// Closes a handle of [`Op::Opendir`]. [`Reply::Empty`].
@@ -395,9 +388,9 @@ pub enum Op {
         /// How many bytes, at most [`IO_BYTES_MAX`].
         len: u32,
     },
-    /// The same, into pages that the platform keeps until they are
-    /// [recalled](crate::lock::client::pages). There is always a transfer, if only of a hole: who
-    /// has had none when a recall comes has none until that is over.
+    /// As [`Op::Read`], into pages that the platform caches until they are
+    /// [invalidated](crate::lock::client::pages). There is always a transfer, if only of a hole. A
+    /// request that has had no transfer when an invalidation starts gets none until that ends.
     ReadPages {
         /// The file.
         ino: Ino,
@@ -407,48 +400,47 @@ pub enum Op {
         at: u64,
         /// How many bytes, at most [`IO_BYTES_MAX`].
         len: u32,
-        /// Somebody may store into them, which comes later as [`WriteAt::Mapped`].
+        /// The pages may be written through a mapping, which arrives later as [`WriteAt::Mapped`].
         stores: bool,
     },
-    /// Writes: blocks are reserved, the platform fills them ([`Answer::Transfer`]), then the file
-    /// gets them. mtime, ctime. Clears set-ID. [`FileTooBig`](OpError::FileTooBig).
-    /// [`Reply::Count`].
+    /// Writes data: the core reserves blocks, the platform fills them ([`Answer::Transfer`]), and
+    /// the core marks them as written. mtime, ctime. Clears set-ID.
+    /// [`FileTooBig`](OpError::FileTooBig). [`Reply::Count`].
     Write {
         /// The file.
         ino: Ino,
         /// The handle.
         handle: Handle,
-        /// Where.
+        /// The position.
         at: WriteAt,
         /// How many bytes, at most [`IO_BYTES_MAX`].
         len: u32,
         /// Clear set-ID.
         clear_setid: bool,
-        /// Answer when what was written is durable, with the errors of [`Op::Fsync`].
+        /// Reply only when the write is durable, with the errors of [`Op::Fsync`].
         sync: bool,
     },
-    /// Some descriptor of the open file was closed. [`Reply::Empty`], or the error of an earlier
-    /// write that had been answered too soon.
+    /// Reports that a descriptor of the open file was closed. [`Reply::Empty`], or the error of an
+    /// earlier write that was acknowledged before it completed.
     Flush {
         /// The file.
         ino: Ino,
         /// The handle.
         handle: Handle,
     },
-    /// Makes everything about the inode durable: data, size, names it got. [`Reply::Empty`]. When
-    /// the device has failed to, and data that were written may be lost, each handle is told once:
-    /// [`Io`](OpError::Io).
+    /// Makes the inode durable: data, size and new links. [`Reply::Empty`]. If a device flush has
+    /// failed and written data may be lost, each handle reports [`Io`](OpError::Io) once.
     Fsync {
         /// A file or directory.
         ino: Ino,
         /// The handle.
         handle: Handle,
-        /// Times may be left out.
+        /// Timestamps need not become durable.
         data_only: bool,
     },
-    /// Reserves or gives back space. mtime, ctime. Clears set-ID.
-    /// [`NotSupported`](OpError::NotSupported),
-    /// [`FileTooBig`](OpError::FileTooBig). [`Reply::Empty`].
+    /// Reserves or frees space. mtime, ctime. Clears set-ID.
+    /// [`NotSupported`](OpError::NotSupported), [`FileTooBig`](OpError::FileTooBig).
+    /// [`Reply::Empty`].
     Fallocate {
         /// The file.
         ino: Ino,
@@ -458,12 +450,11 @@ pub enum Op {
         at: u64,
         /// How many bytes, at least 1.
         len: u64,
-        /// What to do.
+        /// The operation.
         mode: FallocateMode,
     },
-    /// The next data or the next hole; the end of the file is a hole. [`Reply::Offset`];
-    /// [`NoSuchAddress`](OpError::NoSuchAddress) if there is none, or `at` is at the end or behind
-    /// it.
+    /// Finds the next data or hole; EOF counts as a hole. [`Reply::Offset`];
+    /// [`NoSuchAddress`](OpError::NoSuchAddress) if there is none, or if `at` is at or past EOF.
     Lseek {
         /// The file.
         ino: Ino,
@@ -471,27 +462,26 @@ pub enum Op {
         handle: Handle,
         /// Offset to search from.
         at: u64,
-        /// What for.
+        /// Data or hole.
         whence: Whence,
     },
-    /// An extended attribute's value, into the lent memory. [`Reply::Bytes`], or [`Reply::Size`]
-    /// when no memory was lent. [`NoData`](OpError::NoData), [`Range`](OpError::Range) when it
-    /// doesn't fit. `user.` needs the file's permission to read, `trusted.` user 0, else there is
-    /// none.
+    /// Reads an extended attribute into the buffer. [`Reply::Bytes`], or [`Reply::Size`] without a
+    /// buffer. [`NoData`](OpError::NoData); [`Range`](OpError::Range) if it does not fit. `user.`
+    /// needs read permission. `trusted.` needs root, and appears absent to other users.
     Getxattr {
         /// The inode.
         ino: Ino,
         /// The name.
         name: XattrNameBuf,
     },
-    /// Sets an extended attribute to the lent memory's bytes. ctime. [`Reply::Empty`].
-    /// [`Exists`](OpError::Exists), [`NoData`](OpError::NoData) by `mode`;
-    /// [`TooBig`](OpError::TooBig). `user.` is for files and directories only, and needs permission
-    /// to write (in a sticky directory, to own it); `trusted.` and `security.` need user 0. The two
-    /// access control lists of `system.` need the owner, and change the permissions, as these
-    /// change them; [`Invalid`](OpError::Invalid) if it is none,
-    /// [`AccessDenied`](OpError::AccessDenied) for a default list of what is no directory. Another
-    /// name is [`NotSupported`](OpError::NotSupported).
+    /// Sets an extended attribute to the buffer's contents. ctime. [`Reply::Empty`].
+    /// [`Exists`](OpError::Exists) or [`NoData`](OpError::NoData) according to `mode`;
+    /// [`TooBig`](OpError::TooBig). `user.` is only for files and directories, and needs write
+    /// permission (on a sticky directory, ownership). `trusted.` and `security.` need root. The two
+    /// ACLs in `system.` need ownership, and are kept in step with the mode bits;
+    /// [`Invalid`](OpError::Invalid) for a malformed ACL, [`AccessDenied`](OpError::AccessDenied)
+    /// for a default ACL on a non-directory. Any other name is
+    /// [`NotSupported`](OpError::NotSupported).
     Setxattr {
         /// The inode.
         ino: Ino,
@@ -500,31 +490,29 @@ pub enum Op {
         /// Whether it may or must exist.
         mode: XattrMode,
     },
-    /// The names of the extended attributes the caller may see, each with a NUL behind it, into the
-    /// lent memory. [`Reply::Bytes`], or [`Reply::Size`] when none was lent;
-    /// [`Range`](OpError::Range).
+    /// Lists the NUL-terminated names of the extended attributes visible to the caller into the
+    /// buffer. [`Reply::Bytes`], or [`Reply::Size`] without a buffer; [`Range`](OpError::Range).
     Listxattr {
         /// The inode.
         ino: Ino,
     },
-    /// Removes an extended attribute. As [`Op::Setxattr`]; [`NoData`](OpError::NoData). Everybody
-    /// may take capabilities away: a kernel asks for that itself, in the name of who changes a
-    /// file.
+    /// Removes an extended attribute. As [`Op::Setxattr`]; [`NoData`](OpError::NoData). Any caller
+    /// may remove file capabilities, because the kernel does that on behalf of a writer.
     Removexattr {
         /// The inode.
         ino: Ino,
         /// The name.
         name: XattrNameBuf,
     },
-    /// Numbers of the volume. [`Reply::Statfs`].
+    /// Volume statistics. [`Reply::Statfs`].
     Statfs,
-    /// What is known of inodes by their number, into the lent memory: [`Reply::Bytes`]. Changes
-    /// nothing. [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
+    /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
+    /// [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
     Query(query::Query),
 }
 
 impl Op {
-    /// The directories in which it changes names, if its call is repeated after
+    /// The directories whose entries the operation changes, if the kernel repeats its call after
     /// [`OpError::Stale`].
     #[must_use]
     pub fn changed_dirs(&self) -> [Option<Ino>; 2] {
@@ -541,8 +529,7 @@ impl Op {
         }
     }
 
-    /// Whether it is there to change something: one that a read-only mount refuses, whatever it
-    /// would come to.
+    /// Whether the operation may modify the volume, so that a read-only mount refuses it.
     #[must_use]
     pub fn writes(&self) -> bool {
         match self {

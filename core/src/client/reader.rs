@@ -1,58 +1,56 @@
-//! The reader of a mount: fills the item cache from the runs on the device.
+//! The reader: fills a client's item cache from the runs on the device.
 //!
 //! ```text
-//!   a task misses a key --> want ----> [ reading .. bringing ] ----> Filled: run the task again
+//!   a task misses a key --> want ----> [ reading .. inserting ] ---> Filled: run the task again
 //!                            |                |
 //!                            v Busy           | the root is out of date
 //!                  after the next event       v
-//!                            RootWanted --> server --> answer_root, set_root: goes on
+//!                            RootWanted --> leader --> answer_root, set_root: resumes
 //! ```
 //!
-//! A task that can ask again at once says so ([`want_now`](Reader::want_now)). If all that its fill
-//! looks at is in memory, the fill begins and ends in that call: it is [`Now::Filled`], no event
-//! comes, and nothing was parked. If a block must be read, or there is too much to look at, the
-//! fill goes on like any other.
+//! A task that can retry immediately calls [`want_now`](Reader::want_now). If all blocks of its
+//! fill are cached, the fill completes in that call with [`Now::Filled`], without an event or
+//! parking. If a block must be read, or the work exceeds one slice, the fill continues like any
+//! other.
 //!
-//! A fill is a read of the log-structured tree ([`Fill`](crate::lsm::read::Fill)) that is
-//! registered with the item cache from its beginning to its end, so that what becomes durable or
-//! invalidated meanwhile is not filled over.
+//! A fill is a read of the LSM tree ([`Fill`](crate::lsm::read::Fill)). It is registered with the
+//! item cache throughout, so that it cannot overwrite items that become durable or are invalidated
+//! meanwhile.
 //!
 //! # Invariants
 //!
-//! * Each want that is accepted is answered by an event whose range has its key. An event answers
-//!   all wants of its range, also those that another fill is still at work on: who asks for such a
-//!   key again joins that fill.
-//! * A fill that the item cache has let go, because what it was reading may be too old or the lock
-//!   may be gone, is ended and never begun anew from here: only who waits for it can tell whether
-//!   it still may have the key.
-//! * A fill gives up what it can't bring as soon as it knows that, and wakes those who had counted
-//!   on it. So it delays nobody by more than one step in vain, and what happens to keys that it
-//!   doesn't read can't end it.
-//! * Nothing a device has answered passes for items unverified: the block cache holds each block
-//!   against the run, place and version that the root promises. What it holds of one version is
-//!   dropped when another is asked for, so a root is old only if the device says so.
-//! * At most one question for a root is open. What fails under a root that a server, asked after
-//!   the failure, calls the newest, and fails so again, is broken.
+//! * Each accepted fill request is answered by an event whose range contains its key. An event
+//!   answers all requests in its range, even those that another fill still serves; a repeated
+//!   request for such a key joins that fill.
+//! * A fill that the item cache has made stale (its root may be too old, or its lock released) is
+//!   ended and never restarted here: only the waiting task knows whether it may still read the key.
+//! * A fill drops the keys that it will not reach as soon as it knows them, and wakes their
+//!   waiters. So it delays them by at most one step, and changes to keys that it does not read
+//!   cannot make it stale.
+//! * No block from the device is used unverified: the block cache checks it against the run,
+//!   position and version that the root expects. A cached block of another version is dropped and
+//!   read again, so only the device can make a root appear out of date.
+//! * At most one root request is outstanding. A block is corrupt if it fails a check under a root
+//!   that the leader confirmed as the newest after that failure, and then fails the same check
+//!   again.
 //!
-//! # How far a fill goes
+//! # The extent of a fill
 //!
-//! What is unknown begins right at the wanted key, if what lies before it has just been looked at:
-//! then a scan goes on, and the fill reaches as far as it can ([`Reach::Wide`]). In any other case
-//! it reads as little as it can, and brings what comes along ([`Reach::Point`]). So a scan takes a
-//! fill for each block's worth of items, even where filters know single keys.
+//! If the unknown range starts exactly at the missed key, the preceding keys were just read: a scan
+//! is in progress, and the fill extends as far as it can ([`Reach::Wide`]). Otherwise it reads as
+//! few blocks as possible and inserts the items in them ([`Reach::Point`]). So a scan takes one
+//! fill per block of items, even where the runs' filters can answer for single keys.
 //!
-//! # What is read before anybody asks
+//! # Prefetch
 //!
-//! When the first root is known, and no fill has anything to do, the manifest's upper nodes and the
-//! filters of the upper levels are read, up to [`ReaderLimits::ahead`] blocks.
+//! When the first root is known and no fill is runnable, the manifest's upper nodes and the filters
+//! of the upper levels are read, up to [`ReaderLimits::ahead`] blocks.
 //!
 //! # Progress
 //!
-//! A fill that was overtaken is begun again by who waits for it, under a root that is newer, and
-//! for its key alone: snapshots of this mount can't overtake it again, because an unknown key has
-//! no dirty item. Roots become old as fast as space is used again, which servers put off.
-//!
-//! What this module deliberately doesn't know: locks, requests, time, and the server.
+//! The waiting task restarts a stale fill under a newer root, for its key alone. This client's
+//! snapshots cannot make that fill stale again, because an unknown key has no dirty item. A root
+//! becomes unreadable only when its blocks are reused, which the leader defers.
 
 mod ahead;
 mod job;
@@ -87,72 +85,72 @@ use zerocopy::transmute;
 
 /// Items that count as one unit of work.
 const ITEMS_PER_UNIT: u32 = 8;
-/// Units of work that one fill does before it is another's turn.
+/// Units of work that a fill does before the next job runs.
 const SLICE: u32 = 32;
 
 const _: () = assert!(run::VALUE_BYTES_MAX <= items::VALUE_BYTES_MAX);
 
-/// Nothing can be begun now. Ask again after the next event, or the next root.
+/// No fill can begin now. Retry after the next event or root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Busy;
 
-/// What came of a want that was accepted and worked on at once.
+/// The result of [`Reader::want_now`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Now {
-    /// What [`ReaderEvent::Filled`] says of this key, which is not told besides.
+    /// The fill is complete, as with [`ReaderEvent::Filled`]; no event follows.
     Filled,
-    /// It is wanted, and will be answered by an event.
+    /// The fill is in progress and will be answered by an event.
     Wanted,
 }
 
-/// What the node is to be told.
+/// An event for the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReaderEvent {
-    /// All wants that were accepted for keys of this range are answered: run what waits for them
-    /// again. It finds its key known, or asks for it again.
+    /// All accepted requests for keys in this range are answered. Run their tasks again: each finds
+    /// its key cached or requests it again.
     Filled {
-        /// From the lowest to the highest of those keys that one fill was to bring.
+        /// From the lowest to the highest requested key of one fill.
         range: Range,
     },
-    /// The same, but this one key can't be read: what waits for it has failed.
+    /// As `Filled`, but one key cannot be read, and the tasks that wait for it fail.
     Failed {
         /// The key.
         at: Key,
-        /// As of [`Filled`](Self::Filled); has `at`.
+        /// As in [`Filled`](Self::Filled); contains `at`.
         range: Range,
-        /// Why.
+        /// The cause.
         error: Error,
     },
-    /// Every root known is out of date: ask the server for its root, and hand over the answer with
-    /// [`Reader::answer_root`], however late it comes. Told once for each answer.
+    /// Every known root is out of date. Request the leader's root, and pass the reply to
+    /// [`Reader::answer_root`], however late it comes. Not repeated until then.
     RootWanted,
     /// The search has ended: the key of the first item, if there is one.
     Searched(Result<Option<Key>, Error>),
-    /// The scan has ended. If it has found out something, that is [`Reader::scanned`] until
+    /// The scan has ended. On success, [`Reader::scanned`] has the result until
     /// [`Reader::end_scan`].
     Scanned(Result<(), Error>),
 }
 
-/// What happened so far.
+/// Cumulative statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Wants for which a fill was begun.
+    /// Requests that began a fill.
     pub fills: u64,
-    /// Those of them that were answered at once.
+    /// Those that completed immediately.
     pub prompt: u64,
-    /// Wants that a running fill was to answer.
+    /// Requests that joined a running fill.
     pub joins: u64,
-    /// Wants that were turned away.
+    /// Requests refused as [`Busy`].
     pub refusals: u64,
-    /// Fills that the item cache let go.
+    /// Fills that the item cache made stale.
     pub overtaken: u64,
-    /// Items handed to the item cache.
+    /// Items passed to the item cache.
     pub items: u64,
     /// Blocks read.
     pub reads: u64,
-    /// Fills and searches that found their root out of date, or its blocks broken.
+    /// Fills and searches that found their root out of date or a block corrupt.
     pub roots_stale: u64,
-    /// Questions for a root.
+    /// Root requests.
     pub roots_asked: u64,
     /// Reads that the device failed.
     pub io_errors: u64,
@@ -162,52 +160,52 @@ pub struct Counters {
     pub searches: u64,
 }
 
-/// Where a fill is.
+/// The state of a fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Free,
-    /// Its job is at work.
+    /// Its job is reading.
     Reading,
-    /// Items from this one on have yet to be handed over.
+    /// Items from this index on have yet to be inserted into the cache.
     Bringing(usize),
-    /// To be told.
+    /// Finished; the event is pending.
     Over(Result<(), Error>),
 }
 
-/// A fill, whose job has the same index.
+/// A fill. Its job has the same index.
 #[derive(Debug, Clone, Copy)]
 struct Slot {
     phase: Phase,
-    /// Its name with the item cache.
+    /// Its id in the item cache.
     id: Option<FillId>,
-    /// What it was begun for.
+    /// The missed key.
     at: Key,
-    /// From the lowest key to the highest that it is to answer for.
+    /// From the lowest to the highest requested key.
     wanted: Range,
-    /// Keys that it was to answer for, and has given up: below and above those it may still bring.
-    /// To be told.
-    given_up: [Option<Range>; 2],
-    /// What the last fill here was for, if it was overtaken and has not been begun again.
+    /// Requested keys that it has dropped, below and above its remaining range. Their events are
+    /// pending.
+    dropped: [Option<Range>; 2],
+    /// The key of this slot's last fill, if that became stale and has not been restarted.
     overtaken: Option<Key>,
 }
 
-/// See the module.
+/// The reader of a client.
 pub struct Reader<'m> {
     cache: Cache<'m>,
     volume_blocks: u64,
     newest: Option<Root>,
     jobs: &'m mut [Option<Job<'m>>],
     slots: &'m mut [Slot],
-    /// Some of them may be at work, or have something to tell.
+    /// Some slot may be active or have a pending event.
     has_fills: bool,
     search: Search,
-    /// What is done when there is nothing else to do. Its request comes after those of all jobs.
+    /// The prefetch, which runs when no job can. Its block cache request index follows the jobs'.
     ahead: Ahead<'m>,
-    /// The job whose turn it is.
+    /// The next job in round-robin order.
     turn: usize,
-    /// A want was turned away because no root known is new enough.
+    /// A request was refused because no known root is new enough.
     starved: bool,
-    /// A question for a root is open.
+    /// A root request is outstanding.
     asking: bool,
     counters: Counters,
 }
@@ -225,22 +223,22 @@ fn range(range: &KeyRange) -> Range {
 }
 
 impl<'m> Reader<'m> {
-    /// Tags of its block requests are below this. A node that has others too moves them.
+    /// Upper bound of the tags of its block requests. A node with other requests offsets them.
     pub const TAGS: u64 = Cache::TAGS;
 
-    /// Carves a reader of this volume, which knows of no root. The limits must be valid.
+    /// Allocates a reader for this volume, without a root. The limits must be valid.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &ReaderLimits,
         volume: &Super,
     ) -> Result<Reader<'m>, ArenaFull> {
-        assert!(limits.validate().is_ok(), "the node checks its limits before");
+        assert!(limits.validate().is_ok(), "the node has validated the limits");
         let (cache, key) = (limits.cache(), &volume.fields().name_key);
         let count = limits.fills + 1;
         let jobs = arena.slice(count, |_| None)?;
         for index in 0..count {
             let job = Job::carve(arena, index, &cache, &limits.window, key)?;
-            // A measuring arena has no jobs, but counts what each would have.
+            // A measuring arena returns no slots, but still counts each job's memory.
             if let Some(place) = jobs.get_mut(index as usize) {
                 *place = Some(job);
             }
@@ -251,7 +249,7 @@ impl<'m> Reader<'m> {
             id: None,
             at: nothing.first,
             wanted: nothing,
-            given_up: [None; 2],
+            dropped: [None; 2],
             overtaken: None,
         })?;
         Ok(Reader {
@@ -270,26 +268,25 @@ impl<'m> Reader<'m> {
         })
     }
 
-    /// Reads these runs too, oldest first, as newer than all that any root has. They were checked.
+    /// Also reads these already verified runs, oldest first, as newer than all runs of any root.
     pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
         self.jobs.iter_mut().flatten().for_each(|job| job.fill.overlay(runs));
     }
 
-    /// Injects spurious waits from now on, or stops to.
+    /// Starts or stops injecting spurious waits.
     pub fn inject(&mut self, chaos: Option<Chaos>) {
         self.cache.inject(chaos);
     }
 
-    /// What happened so far.
+    /// Cumulative statistics.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Takes note of a durable root. Older ones than the newest known are ignored.
+    /// Records a durable root, unless a newer one is known. Fails if the root is invalid.
     ///
-    /// Call it with each root that is told to the item cache, before the next [`want`](Self::want).
-    /// Fails if there can be no such root.
+    /// Call it with each root given to the item cache, before the next [`want`](Self::want).
     pub fn set_root(&mut self, root: &ManifestRoot) -> Result<(), Corruption> {
         let node = BlockRef::new(root.blkno, root.seq);
         let tree = TreeRoot { node, height: root.height, reserved: [0; 7] };
@@ -308,9 +305,8 @@ impl<'m> Reader<'m> {
         Ok(())
     }
 
-    /// Takes note of the root that a server has named *after* it was asked, because of
-    /// [`ReaderEvent::RootWanted`]. If that is the newest one known, what can't be read under it is
-    /// broken.
+    /// Records the root that the leader returned *after* [`ReaderEvent::RootWanted`]. If it is the
+    /// newest known, blocks that still fail under it are corrupt.
     pub fn answer_root(&mut self, root: &ManifestRoot) -> Result<(), Corruption> {
         self.asking = false;
         let known = self.set_root(root);
@@ -319,12 +315,12 @@ impl<'m> Reader<'m> {
         known
     }
 
-    /// Begins to bring the missing key `at`, and what else of `range` comes with it; `range` is
-    /// unknown, and under a lock that lets read. Accepted also if a running fill may bring it.
+    /// Requests a fill of the missing key `at`, and possibly more of `range`, which must be unknown
+    /// and under a readable lock. The request may join a running fill.
     ///
-    /// Each want that is accepted is answered by a [`ReaderEvent::Filled`] or
-    /// [`ReaderEvent::Failed`] whose range has the key; all wants of one key by the same. A want
-    /// that is [`Busy`] is answered by nothing.
+    /// Each accepted request is answered by a [`ReaderEvent::Filled`] or [`ReaderEvent::Failed`]
+    /// whose range contains the key; one event answers all requests for a key. No event follows
+    /// [`Busy`].
     pub fn want(&mut self, items: &mut ItemCache<'_>, at: Key, range: Range) -> Result<(), Busy> {
         let begun = self.try_want(items, &at, &range);
         if begun.is_err() {
@@ -333,8 +329,8 @@ impl<'m> Reader<'m> {
         begun.map(drop)
     }
 
-    /// The same, and a fill that is begun gets its first turn at once: so many units of work to
-    /// read, and if that is all it takes, as many to bring what was read.
+    /// As [`want`](Self::want), but a new fill runs immediately: one slice of work to read and, if
+    /// that suffices, one to insert the items.
     pub fn want_now(
         &mut self,
         items: &mut ItemCache<'_>,
@@ -354,13 +350,13 @@ impl<'m> Reader<'m> {
         if slot.phase != Phase::Over(Ok(())) || slot.overtaken.is_some() {
             return Ok(Now::Wanted);
         }
-        // Nobody can have joined it.
+        // No other request can have joined it.
         slot.phase = Phase::Free;
         self.counters.prompt += 1;
         Ok(Now::Filled)
     }
 
-    /// The fill that was begun; or none, if there is one that may bring the key.
+    /// Returns the slot of the new fill, or `None` if the request joined a running one.
     fn try_want(
         &mut self,
         items: &mut ItemCache<'_>,
@@ -402,21 +398,20 @@ impl<'m> Reader<'m> {
         Ok(Some(index))
     }
 
-    /// Whether no job has to be looked at, as in most steps of a mount.
+    /// Whether all jobs are idle, as in most steps of a mount.
     fn is_at_rest(&self) -> bool {
         !self.has_fills && matches!(self.search, Search::Idle)
     }
 
-    /// A place for a fill: one that remembers nothing, if there is one.
+    /// A free slot, preferably one without the key of a stale fill.
     fn free_slot(&self) -> Option<usize> {
         let free = |slot: &Slot| slot.phase == Phase::Free;
         let blank = |slot: &Slot| free(slot) && slot.overtaken.is_none();
         self.slots.iter().position(blank).or_else(|| self.slots.iter().position(free))
     }
 
-    /// Goes on with all that can: looks at `budget` runs, leaves of the manifest or handfuls of
-    /// items at the most. To be called after wants, roots and completions, until there is no more
-    /// to do.
+    /// Advances runnable jobs by at most `budget` units: runs, manifest leaves or batches of items.
+    /// Call it after fill requests, roots and completions, until it returns [`More::No`].
     pub fn step(&mut self, items: &mut ItemCache<'_>, budget: u32) -> More {
         let mut left = budget;
         loop {
@@ -456,7 +451,7 @@ impl<'m> Reader<'m> {
         }
     }
 
-    /// The next that can go on, in turn.
+    /// The next runnable job, round-robin.
     fn next_runnable(&self) -> Option<usize> {
         if self.is_at_rest() {
             return None;
@@ -471,7 +466,7 @@ impl<'m> Reader<'m> {
     }
 
     fn run_fill(&mut self, index: usize, items: &mut ItemCache<'_>, slice: u32) {
-        let id = self.slots[index].id.expect("a fill at work has a name");
+        let id = self.slots[index].id.expect("an active fill has an id");
         if let Phase::Bringing(from) = self.slots[index].phase {
             return self.bring(index, id, from, items, slice);
         }
@@ -497,7 +492,7 @@ impl<'m> Reader<'m> {
         }
     }
 
-    /// Lets a job go on that can. Says how it has ended, if it has.
+    /// Advances a runnable job. Returns its result if it has ended.
     fn advance(&mut self, index: usize, slice: u32) -> Option<Result<(), Error>> {
         let newest = self.newest.expect("a job has a root");
         let job = job(self.jobs, index);
@@ -519,7 +514,7 @@ impl<'m> Reader<'m> {
         }
     }
 
-    /// Hands over what was read, from this item on.
+    /// Inserts the items read into the cache, from index `from` on.
     fn bring(
         &mut self,
         index: usize,
@@ -551,7 +546,7 @@ impl<'m> Reader<'m> {
         self.counters.items += (end - from) as u64;
     }
 
-    /// The item cache has let the fill go.
+    /// Ends a fill that the item cache has made stale.
     fn on_overtaken(&mut self, index: usize) {
         self.counters.overtaken += 1;
         let slot = &mut self.slots[index];
@@ -588,7 +583,7 @@ impl<'m> Reader<'m> {
         self.ask().then_some(ReaderEvent::RootWanted)
     }
 
-    /// Whether a server must be asked for its root.
+    /// Whether to request the leader's root now. Marks the request as outstanding.
     fn ask(&mut self) -> bool {
         let newest = self.newest.as_ref();
         let due = self.jobs.iter().flatten().any(|job| job.is_question_due(newest));
@@ -609,12 +604,12 @@ impl<'m> Reader<'m> {
         request
     }
 
-    /// Takes note of a finished read.
+    /// Handles a completed read.
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         self.cache.handle_completion(completion);
     }
 
-    /// Reads that the device has not given back.
+    /// Number of reads in flight.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
         self.cache.in_flight()
@@ -622,22 +617,22 @@ impl<'m> Reader<'m> {
 }
 
 impl Slot {
-    /// Nothing outside this range will be brought.
+    /// Restricts the fill to this range, and queues events for the requested keys outside it.
     fn narrow(&mut self, to: &Range) {
         let Range { first, last } = self.wanted;
         if let Some(below) = predecessor(&to.first).filter(|below| first <= *below) {
             let gone = Range { first, last: below.min(last) };
-            self.given_up[0] = Some(self.given_up[0].map_or(gone, |before| hull(&before, &gone)));
+            self.dropped[0] = Some(self.dropped[0].map_or(gone, |before| hull(&before, &gone)));
         }
         if let Some(above) = successor(&to.last).filter(|above| *above <= last) {
             let gone = Range { first: above.max(first), last };
-            self.given_up[1] = Some(self.given_up[1].map_or(gone, |before| hull(&before, &gone)));
+            self.dropped[1] = Some(self.dropped[1].map_or(gone, |before| hull(&before, &gone)));
         }
         self.wanted = Range { first: first.max(to.first), last: last.min(to.last) };
     }
 
     fn poll_event(&mut self) -> Option<ReaderEvent> {
-        if let Some(range) = self.given_up.iter_mut().find_map(Option::take) {
+        if let Some(range) = self.dropped.iter_mut().find_map(Option::take) {
             return Some(ReaderEvent::Filled { range });
         }
         let Phase::Over(result) = self.phase else { return None };
@@ -651,10 +646,10 @@ impl Slot {
 }
 
 fn job<'a, 'm>(jobs: &'a mut [Option<Job<'m>>], index: usize) -> &'a mut Job<'m> {
-    jobs[index].as_mut().expect("carved with the others")
+    jobs[index].as_mut().expect("every job is allocated")
 }
 
-/// How far a fill goes: see the module.
+/// The extent of a fill: see the module documentation.
 fn reach(at: &Key, range: &Range) -> Reach {
     if *at == range.first && range.first < range.last { Reach::Wide } else { Reach::Point }
 }

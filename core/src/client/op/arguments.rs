@@ -1,11 +1,12 @@
-//! What operations are told, beside names and numbers.
+//! Argument types of operations.
 
 use super::OpError;
 use crate::format::item::{FileKind, Protection, Time};
 
-/// Which attributes change. Who may: permissions, and times to a value, the owner; times to now,
-/// also who may write; the group, the owner, to a group of his; the owner, only user 0
-/// ([`NotPermitted`](super::OpError::NotPermitted)); the size, who may write.
+/// The attributes to change. The owner may set the mode and explicit times, and may set the group
+/// to one of its own groups. Write permission also suffices to set the times to now, and is needed
+/// to set the size. Only root may change the owner
+/// ([`NotPermitted`](super::OpError::NotPermitted)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SetAttr {
     /// The low 12 bits of the mode. Set-group-ID stays off unless the caller is in the group.
@@ -14,50 +15,49 @@ pub struct SetAttr {
     pub uid: Option<u32>,
     /// Group. Clears set-ID.
     pub gid: Option<u32>,
-    /// Bytes of a regular file; what is behind the end reads as zeros if the file grows again.
-    /// mtime. Clears set-ID if [`clear_setid`](Self::clear_setid) says so.
-    /// [`IsDirectory`](super::OpError::IsDirectory),
-    /// [`Invalid`](super::OpError::Invalid), [`FileTooBig`](super::OpError::FileTooBig).
+    /// Size of a regular file; truncated bytes read as zeros if it grows again. mtime. Clears
+    /// set-ID if [`clear_setid`](Self::clear_setid) is set.
+    /// [`IsDirectory`](super::OpError::IsDirectory), [`Invalid`](super::OpError::Invalid),
+    /// [`FileTooBig`](super::OpError::FileTooBig).
     pub size: Option<u64>,
-    /// When it was last read.
+    /// Access time.
     pub atime: Option<SetTime>,
-    /// When its data were last changed.
+    /// Modification time.
     pub mtime: Option<SetTime>,
-    /// What nobody may do to it. Only user 0 changes that, and on a volume that can keep it
-    /// ([`NotSupported`](super::OpError::NotSupported)).
+    /// The immutable and append-only flags. Only root may change them, and only on a volume that
+    /// can store them ([`NotSupported`](super::OpError::NotSupported)).
     pub protection: Option<Protection>,
     /// Clear set-ID.
     pub clear_setid: bool,
 }
 
-/// What a time becomes.
+/// The new value of a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetTime {
     /// [`Request::now`](super::Request::now).
     Now,
-    /// This.
+    /// An explicit time.
     To(Time),
 }
 
-/// Permissions of something new.
+/// The mode of a new inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewMode {
-    /// The low 12 bits, as asked for.
+    /// The low 12 bits, as requested.
     pub permissions: u16,
-    /// The bits the caller doesn't want, applied by the core (where a default ACL would take its
-    /// place).
+    /// The caller's umask. The core applies it, because a default ACL overrides it.
     pub umask: u16,
 }
 
 impl NewMode {
-    /// The permissions that remain.
+    /// The mode bits after the umask.
     #[must_use]
     pub const fn masked(self) -> u16 {
         self.permissions & !(self.umask & 0o777)
     }
 }
 
-/// What [`Op::Mknod`](super::Op::Mknod) makes.
+/// The file type that [`Op::Mknod`](super::Op::Mknod) creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewNode {
     /// A regular file.
@@ -95,56 +95,55 @@ impl NewNode {
     }
 }
 
-/// How a file is opened.
+/// The flags of an open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenHow {
-    /// For what.
+    /// The access mode.
     pub access: OpenAccess,
-    /// Cut it to nothing. mtime, ctime, also if it is empty.
+    /// Truncate to size 0. Sets mtime and ctime even if the file is empty.
     pub truncate: bool,
     /// Clear set-ID, if it is truncated.
     pub clear_setid: bool,
 }
 
-/// What an open file is for.
+/// The access mode of an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenAccess {
     /// Reading.
     Read,
     /// Writing.
     Write,
-    /// Both.
+    /// Reading and writing.
     ReadWrite,
-    /// Writing at its end.
+    /// Appending.
     Append,
-    /// That, and reading.
+    /// Reading and appending.
     ReadAppend,
-    /// Being executed: needs that permission only.
+    /// Execution, which needs only execute permission.
     Execute,
 }
 
 impl OpenAccess {
-    /// Whether data are written through it.
+    /// Whether the mode allows writing.
     #[must_use]
     pub const fn writes(self) -> bool {
         !matches!(self, OpenAccess::Read | OpenAccess::Execute)
     }
 }
 
-/// Where a write goes.
+/// The position of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteAt {
     /// To this offset, in bytes.
     Offset(u64),
-    /// Behind the last byte, wherever that is under the lock of the size.
+    /// At EOF, as read under the inode's lock.
     End,
-    /// To this offset, what the kernel kept of a shared mapping. The file doesn't grow: what is
-    /// behind its end counts as written. Nobody writes the rest of a part, so there is an error
-    /// instead.
+    /// At this offset, as writeback of a shared mapping. The file does not grow: bytes past EOF
+    /// count as written. The kernel would not retry a short write, so that is an error instead.
     Mapped(u64),
 }
 
-/// What [`Op::Rename`](super::Op::Rename) does about what has the new name.
+/// The treatment of an existing target by [`Op::Rename`](super::Op::Rename).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenameMode {
     /// Replace it.
@@ -153,16 +152,17 @@ pub enum RenameMode {
     NoReplace,
     /// Exchange the two, which both must exist. May be [`Invalid`](super::OpError::Invalid).
     Exchange,
-    /// Leave a whiteout under the old name: a new character device of number 0 without permissions,
-    /// by which overlayfs hides what a lower layer has there.
+    /// Leave a whiteout under the old name: a character device with number 0 and mode 0, which
+    /// overlayfs uses to hide an entry of a lower layer.
     Whiteout {
-        /// Otherwise as [`Replace`](Self::Replace), and not as [`NoReplace`](Self::NoReplace).
+        /// Treat the target as [`Replace`](Self::Replace) does; otherwise as
+        /// [`NoReplace`](Self::NoReplace).
         replace: bool,
     },
 }
 
 impl RenameMode {
-    /// Whether it can be done, given whether something has the new name.
+    /// Checks the mode against the existence of the target.
     pub fn check(self, exists: bool) -> Result<(), OpError> {
         match self {
             RenameMode::NoReplace | RenameMode::Whiteout { replace: false } if exists => {
@@ -177,7 +177,7 @@ impl RenameMode {
     }
 }
 
-/// What [`Op::Fallocate`](super::Op::Fallocate) does.
+/// The mode of [`Op::Fallocate`](super::Op::Fallocate).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallocateMode {
     /// Reserve space; the file grows to hold the range.
@@ -192,28 +192,28 @@ pub enum FallocateMode {
     ZeroKeepSize,
 }
 
-/// What [`Op::Lseek`](super::Op::Lseek) looks for.
+/// The target of [`Op::Lseek`](super::Op::Lseek).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whence {
-    /// Bytes that are stored.
+    /// `SEEK_DATA`.
     Data,
-    /// Bytes that aren't, or the end.
+    /// `SEEK_HOLE`; EOF counts as a hole.
     Hole,
 }
 
-/// Whether an extended attribute may exist when it is set.
+/// The precondition for setting an extended attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XattrMode {
-    /// It may.
+    /// None.
     Any,
-    /// It must not.
+    /// It must not exist.
     Create,
-    /// It must.
+    /// It must exist.
     Replace,
 }
 
 impl XattrMode {
-    /// Whether it can be set, given whether it exists.
+    /// Checks the precondition.
     pub(in crate::client) fn check(self, exists: bool) -> Result<(), OpError> {
         match (self, exists) {
             (XattrMode::Create, true) => Err(OpError::Exists),

@@ -1,12 +1,10 @@
-//! Directory entries, one behind the other, in memory that was lent for them.
+//! Directory entries packed into a request's buffer.
 //!
 //! # Invariants
 //!
-//! * An entry takes exactly [`entry_bytes`], which is what the same entry takes in an answer to
-//!   FUSE's READDIR or READDIRPLUS: what fits here fits there, so no entry has to be taken back.
-//! * A reader of anything else than what a writer wrote stops early; it never panics.
-//!
-//! What this module deliberately doesn't know: how a kernel wants it.
+//! * An entry takes exactly [`entry_bytes`], its size in a FUSE READDIR or READDIRPLUS reply. So
+//!   entries that fit here also fit there, and none has to be withdrawn.
+//! * On malformed input the reader stops early; it never panics.
 
 use super::Attr;
 use crate::format::item::{FileKind, Protection, Time};
@@ -20,7 +18,7 @@ const PLUS_BYTES: usize = PLAIN_BYTES + 128;
 /// Entries start at multiples of this.
 const ALIGN: usize = 8;
 
-/// How much memory an entry takes.
+/// The packed size of an entry.
 #[must_use]
 pub const fn entry_bytes(name_len: usize, plus: bool) -> usize {
     let head = if plus { PLUS_BYTES } else { PLAIN_BYTES };
@@ -30,15 +28,15 @@ pub const fn entry_bytes(name_len: usize, plus: bool) -> usize {
 /// A directory entry in a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListEntry<'a> {
-    /// The inode that is named.
+    /// The inode.
     pub ino: Ino,
     /// Its type.
     pub kind: FileKind,
-    /// The position to resume at, behind this entry.
+    /// The position at which to resume after this entry.
     pub next: u64,
-    /// The name; "." and ".." are among them.
+    /// The name, which may be "." or "..".
     pub name: &'a [u8],
-    /// The inode's attributes; in a list all entries have them or none.
+    /// The inode's attributes. Either all entries of a listing have them, or none.
     pub attr: Option<Attr>,
 }
 
@@ -120,7 +118,7 @@ impl Attributes {
     }
 }
 
-/// Appends entries to lent memory.
+/// Appends entries to a buffer.
 #[derive(Debug)]
 pub struct EntryWriter<'b> {
     buf: &'b mut [u8],
@@ -128,7 +126,7 @@ pub struct EntryWriter<'b> {
 }
 
 impl<'b> EntryWriter<'b> {
-    /// An empty list in this memory.
+    /// Starts an empty listing in this buffer.
     #[must_use]
     pub fn new(buf: &'b mut [u8]) -> EntryWriter<'b> {
         EntryWriter { buf, len: 0 }
@@ -140,7 +138,7 @@ impl<'b> EntryWriter<'b> {
         name_len <= NAME_BYTES_MAX && self.buf.len() - self.len >= entry_bytes(name_len, plus)
     }
 
-    /// Appends the entry; says whether it fitted. The list is as it was when it didn't.
+    /// Appends the entry if it fits, and returns whether it did.
     #[must_use]
     pub fn push(&mut self, entry: &ListEntry<'_>) -> bool {
         let plus = entry.attr.is_some();

@@ -1,4 +1,4 @@
-//! Names as a request holds them.
+//! Owned names for requests.
 
 use crate::format::item::{NAME_BYTES_MAX, Name, NameError, XattrName};
 use heapless::Vec;
@@ -8,7 +8,7 @@ use heapless::Vec;
 pub struct NameBuf(Vec<u8, NAME_BYTES_MAX, u8>);
 
 impl NameBuf {
-    /// The name that has these bytes.
+    /// Validates and copies a name.
     pub fn parse(bytes: &[u8]) -> Result<NameBuf, NameError> {
         Name::parse(bytes).map(NameBuf::from)
     }
@@ -19,16 +19,16 @@ impl NameBuf {
         &self.0
     }
 
-    /// The name as the formats want it.
+    /// The name in its borrowed form.
     #[must_use]
     pub fn name(&self) -> Name<'_> {
-        Name::parse(&self.0).expect("it was made from a name")
+        Name::parse(&self.0).expect("the name was validated")
     }
 }
 
 impl From<Name<'_>> for NameBuf {
     fn from(name: Name<'_>) -> NameBuf {
-        NameBuf(Vec::from_slice(name.bytes()).expect("names are that short"))
+        NameBuf(Vec::from_slice(name.bytes()).expect("a name has at most NAME_BYTES_MAX bytes"))
     }
 }
 
@@ -37,7 +37,7 @@ impl From<Name<'_>> for NameBuf {
 pub struct XattrNameBuf(Vec<u8, NAME_BYTES_MAX, u8>);
 
 impl XattrNameBuf {
-    /// The name that has these bytes.
+    /// Validates and copies a name.
     pub fn parse(bytes: &[u8]) -> Result<XattrNameBuf, NameError> {
         XattrName::parse(bytes).map(XattrNameBuf::from)
     }
@@ -48,15 +48,17 @@ impl XattrNameBuf {
         &self.0
     }
 
-    /// The name as the formats want it.
+    /// The name in its borrowed form.
     #[must_use]
     pub fn name(&self) -> XattrName<'_> {
-        XattrName::parse(&self.0).expect("it was made from a name")
+        XattrName::parse(&self.0).expect("the name was validated")
     }
 }
 
 impl From<XattrName<'_>> for XattrNameBuf {
     fn from(name: XattrName<'_>) -> XattrNameBuf {
-        XattrNameBuf(Vec::from_slice(name.bytes()).expect("names are that short"))
+        XattrNameBuf(
+            Vec::from_slice(name.bytes()).expect("a name has at most NAME_BYTES_MAX bytes"),
+        )
     }
 }

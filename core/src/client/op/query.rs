@@ -1,38 +1,35 @@
-//! What can be asked about inodes beside what programs ask: which changed, where they are, and what
-//! else is known of them.
+//! Non-POSIX queries about inodes: change feeds, paths by inode number, and extended stat.
 //!
 //! # Invariants
 //!
-//! * An answer is a record, and what stands behind it, in the memory that was lent. A reader of
-//!   anything else than what was written there gets less, and never panics.
-//! * What a [`Page`] of changes says of the numbers up to its `stable` stays so: no entry appears
-//!   there later, on any mount. Entries disappear when their inode changes again or is deleted.
-//!
-//! What this module deliberately doesn't know: who may ask, and where the answers come from.
+//! * A reply is a header record and its payload, in the request's buffer. Parsing malformed bytes
+//!   yields less data and never panics.
+//! * A [`Page`] is final for sequence numbers up to `stable`: no entry appears there later, on any
+//!   client. Entries disappear when their inode changes again or is deleted.
 
 use crate::format::{Ino, Seq};
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Bytes of lent memory that are enough for any [`Query`].
+/// Buffer size that suffices for any [`Query`].
 pub const QUERY_BYTES_MAX: usize = 1 << 16;
 
 crate::record! {
-    /// Stands before the entries of a walk.
+    /// The header of a page of feed entries.
     pub struct PageRecord [40] {
-        /// No change that is still to become durable bears this number, or an earlier one.
+        /// No change that is not yet durable has this sequence number or an earlier one.
         stable: U64,
-        /// The last position that the walk has come to: a number,
+        /// The sequence number of the last position covered.
         through_seq: U64,
-        /// and an inode.
+        /// The inode number of that position.
         through_ino: U64,
-        /// 1: nothing is to be told behind this.
+        /// 1 if this is the last page.
         end: U64,
-        /// Entries that follow.
+        /// Number of entries that follow.
         entries: U64,
     }
 
-    /// An entry of a walk.
+    /// A feed entry.
     pub struct EntryRecord [16] {
         /// The transaction that changed the inode last.
         seq: U64,
@@ -40,39 +37,39 @@ crate::record! {
         ino: U64,
     }
 
-    /// Stands before a path.
+    /// The header of a path.
     pub struct PathRecord [16] {
-        /// The directory that its last entry is in.
+        /// The directory that contains the last component.
         dir: U64,
-        /// Where in it.
+        /// The entry's position in that directory.
         pos: U64,
     }
 
-    /// What more there is of an inode.
+    /// The attributes of an inode that stat(2) does not report.
     pub struct StatRecord [40] {
         /// The transaction that last changed it.
         meta_seq: U64,
         /// The transaction that last changed its data.
         data_seq: U64,
-        /// Counts the versions of its data.
+        /// The version counter of its data.
         data_version: U64,
-        /// Blocks that the device has.
+        /// Blocks stored on the device.
         online_blocks: U64,
-        /// Blocks that an archive has.
+        /// Blocks stored in an archive.
         offline_blocks: U64,
     }
 }
 
-/// Which changes are told.
+/// A change feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feed {
-    /// Those of anything: each inode stands where it was changed last.
+    /// All inodes, ordered by their last change.
     Meta,
-    /// Those of data: each regular file stands where its data were changed last.
+    /// Regular files, ordered by their last data change.
     Data,
 }
 
-/// A place in a feed.
+/// A position in a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// The transaction.
@@ -82,9 +79,9 @@ pub struct Position {
 }
 
 impl Position {
-    /// Before all others.
+    /// The lowest position.
     pub const FIRST: Position = Position { seq: Seq(0), ino: Ino(0) };
-    /// Behind all others.
+    /// The highest position.
     pub const LAST: Position = Position { seq: Seq(u64::MAX), ino: Ino(u64::MAX) };
 
     /// The next one, if there is one.
@@ -98,17 +95,17 @@ impl Position {
     }
 }
 
-/// A link to an inode: where an entry is that names it.
+/// A hard link: the location of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     /// The directory.
     pub dir: Ino,
-    /// The entry's place in it.
+    /// The entry's position in it.
     pub pos: u64,
 }
 
 impl Link {
-    /// Before all others.
+    /// The lowest link.
     pub const FIRST: Link = Link { dir: Ino(0), pos: 0 };
 
     /// The next one, if there is one.
@@ -122,26 +119,26 @@ impl Link {
     }
 }
 
-/// A question.
+/// A query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Query {
-    /// Which inodes changed, from one position to another: a [`Page`] of those that changed with a
-    /// number that is stable. For user 0: it shows what directories hide.
+    /// A [`Page`] of the inodes between two positions of a feed, up to the stable sequence number.
+    /// Root only, because it bypasses directory permissions.
     Walk {
         /// The feed.
         feed: Feed,
-        /// Where it begins.
+        /// The first position.
         first: Position,
-        /// Where it ends.
+        /// The last position.
         last: Position,
     },
-    /// The path of the inode by its first link from `from` on: a [`Path`].
-    /// [`NotFound`](super::OpError::NotFound) if there is none, as for the root;
-    /// [`Again`](super::OpError::Again) if a directory went meanwhile. For user 0.
+    /// The [`Path`] of the inode's first link from `from` on.
+    /// [`NotFound`](super::OpError::NotFound) if there is none, as for the root directory;
+    /// [`Again`](super::OpError::Again) if an ancestor was removed meanwhile. Root only.
     Path {
         /// The inode.
         ino: Ino,
-        /// Where to begin.
+        /// The first link to consider.
         from: Link,
     },
     /// A [`StatRecord`].
@@ -154,17 +151,17 @@ pub enum Query {
 /// Part of a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Page<'a> {
-    /// No change that is still to become durable bears this number, or an earlier one.
+    /// No change that is not yet durable has this sequence number or an earlier one.
     pub stable: Seq,
-    /// The walk has come this far: all there is before this position, and at it, was told.
+    /// All entries up to and including this position have been returned.
     pub through: Position,
-    /// There is nothing behind that is stable, and was asked for.
+    /// The requested range has no further stable entries.
     pub end: bool,
     entries: &'a [EntryRecord],
 }
 
 impl<'a> Page<'a> {
-    /// The page in the memory that was lent for it, if there is one.
+    /// Parses a page from a reply buffer.
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Page<'a>> {
         let (record, rest) = PageRecord::ref_from_prefix(bytes).ok()?;
@@ -176,7 +173,7 @@ impl<'a> Page<'a> {
         Some(Page { stable, through, end, entries })
     }
 
-    /// Where changed inodes stand, in order.
+    /// The positions of the changed inodes, in order.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = Position> + use<'a> {
         let place =
             |entry: &EntryRecord| Position { seq: Seq(entry.seq.get()), ino: Ino(entry.ino.get()) };
@@ -184,7 +181,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Writes a page into the memory that was lent for it.
+/// Writes a page into a reply buffer.
 pub struct PageWriter<'a> {
     head: &'a mut PageRecord,
     entries: &'a mut [EntryRecord],
@@ -192,7 +189,7 @@ pub struct PageWriter<'a> {
 }
 
 impl<'a> PageWriter<'a> {
-    /// A page without entries. None: there is no room even for that, or for no entry.
+    /// Starts an empty page. Returns `None` if the header and one entry do not fit.
     pub fn new(bytes: &'a mut [u8]) -> Option<PageWriter<'a>> {
         let (head, rest) = PageRecord::mut_from_prefix(bytes).ok()?;
         let count = rest.len() / size_of::<EntryRecord>();
@@ -200,7 +197,7 @@ impl<'a> PageWriter<'a> {
         (count > 0).then_some(PageWriter { head, entries, used: 0 })
     }
 
-    /// Adds an entry. False: there is no room for it.
+    /// Adds an entry. Returns false if the page is full.
     pub fn push(&mut self, at: Position) -> bool {
         let Some(place) = self.entries.get_mut(self.used) else { return false };
         *place = EntryRecord { seq: at.seq.0.into(), ino: at.ino.0.into() };
@@ -208,19 +205,19 @@ impl<'a> PageWriter<'a> {
         true
     }
 
-    /// Whether there is room for no more.
+    /// Whether the page is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.used == self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Whether the page has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.used == 0
     }
 
-    /// Ends it; the bytes it takes.
+    /// Writes the header and returns the page's length in bytes.
     pub fn finish(self, stable: Seq, through: Position, end: bool) -> usize {
         *self.head = PageRecord {
             stable: stable.0.into(),
@@ -233,17 +230,17 @@ impl<'a> PageWriter<'a> {
     }
 }
 
-/// The path of an inode, from the root, without a slash before it.
+/// The path of an inode relative to the root, without a leading slash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Path<'a> {
-    /// The link that it ends with. Others come behind it.
+    /// The link of its last component. The inode's other links sort after it.
     pub link: Link,
-    /// Names with slashes between them.
+    /// The components, separated by slashes.
     pub bytes: &'a [u8],
 }
 
 impl<'a> Path<'a> {
-    /// The path in the memory that was lent for it, if there is one.
+    /// Parses a path from a reply buffer.
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Path<'a>> {
         let (record, bytes) = PathRecord::ref_from_prefix(bytes).ok()?;
@@ -252,20 +249,20 @@ impl<'a> Path<'a> {
     }
 }
 
-/// Writes a path into the memory that was lent for it, from its end: names are found that way.
+/// Writes a path into a reply buffer, last component first, the order in which they are found.
 pub struct PathWriter<'a> {
     bytes: &'a mut [u8],
 }
 
 impl<'a> PathWriter<'a> {
-    /// Goes on with a path.
+    /// Starts or continues a path in this buffer.
     #[must_use]
     pub fn new(bytes: &'a mut [u8]) -> PathWriter<'a> {
         PathWriter { bytes }
     }
 
-    /// Writes a name before the `used` bytes there are, and says how many there are then. None:
-    /// there is no room for it.
+    /// Prepends a name to the `used` bytes written so far. Returns the new length, or `None` if the
+    /// name does not fit.
     pub fn prepend(&mut self, used: usize, name: &[u8]) -> Option<usize> {
         let slash = usize::from(used > 0);
         let now = used + slash + name.len();
@@ -278,13 +275,13 @@ impl<'a> PathWriter<'a> {
         Some(now)
     }
 
-    /// Notes the link that the path ends with. False: there is no room for it.
+    /// Records the link of the last component. Returns false if the header does not fit.
     pub fn link(&mut self, link: Link) -> bool {
         let record = PathRecord { dir: link.dir.0.into(), pos: link.pos.into() };
         record.write_to_prefix(self.bytes).is_ok()
     }
 
-    /// Ends it; the bytes it takes.
+    /// Moves the path next to the header and returns the total length in bytes.
     #[must_use]
     pub fn finish(self, used: usize) -> usize {
         let start = self.bytes.len() - used;

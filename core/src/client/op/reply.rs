@@ -1,14 +1,14 @@
-//! How operations end.
+//! Replies and errors of operations.
 
 use super::Handle;
 use crate::file_locks::FileLock;
 use crate::format::Ino;
 use crate::format::item::{FileKind, NameError, Protection, Time};
 
-/// How an operation succeeded. Each says which reply it gives.
+/// The result of a successful operation. Each operation documents its variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
-    /// Nothing to say.
+    /// No payload.
     Empty,
     /// An inode, found by name or new.
     Entry(Attr),
@@ -18,17 +18,17 @@ pub enum Reply {
     Opened(Handle),
     /// A file, found by name or new, and open.
     Created(Attr, Handle),
-    /// What was asked for is in the lent memory.
+    /// The result is in the request's buffer.
     Bytes,
-    /// So many bytes would have to be lent.
+    /// The buffer size that the result needs.
     Size(u32),
-    /// So many bytes were read or written.
+    /// The number of bytes read or written.
     Count(u32),
     /// An offset in the file, in bytes.
     Offset(u64),
-    /// Numbers of the volume.
+    /// Volume statistics.
     Statfs(Statfs),
-    /// The lock that is in the way of another, if one is. Its process is 0 if it runs elsewhere.
+    /// The conflicting file lock, if any. Its pid is 0 if it is held on another host.
     FileLock(Option<FileLock>),
 }
 
@@ -41,65 +41,65 @@ pub struct Attr {
     pub kind: FileKind,
     /// The low 12 bits of the mode.
     pub permissions: u16,
-    /// What nobody may do to it.
+    /// The immutable and append-only flags.
     pub protection: Protection,
-    /// How many names it has.
+    /// Link count.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Number of a device.
+    /// Device number, for a device file.
     pub rdev: u32,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Space taken, in units of 512 bytes.
     pub sectors: u64,
-    /// When it was last read.
+    /// Access time.
     pub atime: Time,
-    /// When the data were last changed.
+    /// Modification time.
     pub mtime: Time,
-    /// When the inode was last changed.
+    /// Change time.
     pub ctime: Time,
-    /// When it was created.
+    /// Creation time.
     pub crtime: Time,
 }
 
-/// Numbers of a volume. Blocks are of [`BLOCK_BYTES`](crate::format::BLOCK_BYTES).
+/// Volume statistics, in blocks of [`BLOCK_BYTES`](crate::format::BLOCK_BYTES).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Statfs {
-    /// Blocks of the volume.
+    /// Total blocks.
     pub blocks: u64,
-    /// Blocks that are free.
+    /// Free blocks.
     pub blocks_free: u64,
-    /// Blocks that can still be had.
+    /// Blocks available for allocation.
     pub blocks_available: u64,
-    /// Inodes that there can be.
+    /// Maximum number of inodes.
     pub inodes: u64,
-    /// Inodes that can still be made.
+    /// Inodes that can still be created.
     pub inodes_free: u64,
 }
 
-/// How an operation failed: one for each outcome that POSIX tells apart.
+/// The error of a failed operation, one variant per POSIX errno.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OpError {
-    /// Only the owner, or user 0, may do that. EPERM
+    /// The operation needs ownership or root. EPERM
     NotPermitted,
     /// No such name. ENOENT
     NotFound,
-    /// A signal came first, and nothing was done. EINTR
+    /// A signal interrupted the request before it had any effect. EINTR
     Interrupted,
-    /// The device failed, or holds what it must not. EIO
+    /// The device failed or holds corrupt data. EIO
     Io,
-    /// No such address: nothing behind the end. ENXIO
+    /// No data or hole at or after the offset. ENXIO
     NoSuchAddress,
     /// An argument is too long. E2BIG
     TooBig,
     /// No such handle. EBADF
     BadHandle,
-    /// Not now. EAGAIN
+    /// Try again. EAGAIN
     Again,
-    /// No memory within the limits. ENOMEM
+    /// A table is at its limit. ENOMEM
     NoMemory,
     /// The permissions forbid it. EACCES
     AccessDenied,
@@ -113,35 +113,35 @@ pub enum OpError {
     NotDirectory,
     /// A directory. EISDIR
     IsDirectory,
-    /// No meaning in this. EINVAL
+    /// Invalid argument. EINVAL
     Invalid,
     /// Too many open files. ENFILE
     TooManyOpen,
-    /// Larger than files can be. EFBIG
+    /// The maximum file size is exceeded. EFBIG
     FileTooBig,
     /// No space. ENOSPC
     NoSpace,
-    /// The mount, or the device, can't be written. EROFS
+    /// The mount or the device is read-only. EROFS
     ReadOnly,
-    /// One more link than there can be. EMLINK
+    /// The maximum link count is exceeded. EMLINK
     TooManyLinks,
-    /// Doesn't fit in the memory lent. ERANGE
+    /// The result does not fit in the buffer. ERANGE
     Range,
-    /// Two operations would wait for each other. EDEADLK
+    /// Waiting would deadlock. EDEADLK
     Deadlock,
-    /// No room for more locks of files. ENOLCK
+    /// The file lock table is full. ENOLCK
     NoLocks,
-    /// A name or target longer than there can be. ENAMETOOLONG
+    /// A name or symlink target is too long. ENAMETOOLONG
     NameTooLong,
     /// The directory isn't empty. ENOTEMPTY
     NotEmpty,
-    /// Too many symlinks, or directories, one in another. ELOOP
+    /// Too many nested symlinks or directories. ELOOP
     Loop,
     /// No such attribute. ENODATA
     NoData,
-    /// Not offered. EOPNOTSUPP
+    /// Not supported. EOPNOTSUPP
     NotSupported,
-    /// The inode has gone. ESTALE
+    /// The inode no longer exists. ESTALE
     Stale,
     /// The user's quota is used up. EDQUOT
     Quota,

@@ -1,4 +1,4 @@
-//! What of an answer may be believed without asking again.
+//! Cache lifetimes (TTLs) of replies.
 
 use super::Attr;
 use crate::format::item::{FileKind, Inode};
@@ -9,31 +9,31 @@ use core::time::Duration;
 /// Set-user-ID and set-group-ID.
 const SET_ID: u16 = 0o6000;
 
-/// How long an answer holds, for somebody who forgets it when he is told to.
+/// The TTLs of a reply, for a kernel that also honours invalidations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Valid {
-    /// What name leads to which inode, or that there is none.
+    /// TTL of the dentry, positive or negative.
     pub names: Duration,
-    /// Attributes. Of one inode it is [`of`](Self::of) that counts.
+    /// TTL of attributes. For a specific inode use [`of`](Self::of).
     pub attributes: Duration,
-    /// How many recalls there were when it was made: see
-    /// [`Recall::number`](crate::lock::client::kernel_cache::Recall). None if it was made under no
-    /// lock.
+    /// The invalidation count when the reply was made: see
+    /// [`Recall::number`](crate::lock::client::kernel_cache::Recall). `None` if it was made under
+    /// no lock.
     pub recalled: Option<u64>,
     /// Identifies the grant of the lock under which the attributes of a single inode were read.
     pub grant: Epoch,
     /// The operation did not wait for a lock.
     pub is_prompt: bool,
-    /// The file that it has opened or read.
+    /// The state of the file that the operation opened or read.
     pub seen: Option<Seen>,
 }
 
-/// What a file was like when an answer was made that has no attributes.
+/// The state of a file at the time of a reply that carries no attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// It had the immutable flag.
+    /// The immutable flag.
     pub immutable: bool,
 }
 
@@ -44,16 +44,17 @@ impl From<&Inode> for Seen {
 }
 
 impl Valid {
-    /// How long these attributes hold. A write takes set-user-ID from a file, of which the writer's
-    /// kernel doesn't hear: it would run the file with the rights of old. So they hold as short as
-    /// can be said.
+    /// The TTL of these attributes. A write clears set-ID bits without the writer's kernel learning
+    /// of it, so that kernel could execute the file with the old privileges. Set-ID files therefore
+    /// get the shortest possible TTL.
     #[must_use]
     pub fn of(&self, attr: &Attr) -> Duration {
-        let loses = attr.kind == FileKind::Regular && attr.permissions & SET_ID != 0;
-        if loses { self.attributes.min(BRIEF) } else { self.attributes }
+        let is_set_id = attr.kind == FileKind::Regular && attr.permissions & SET_ID != 0;
+        if is_set_id { self.attributes.min(BRIEF) } else { self.attributes }
     }
 
-    /// The same for who hears it when there were so many recalls: nothing, if one came between.
+    /// The TTLs for a reply that is delivered when the invalidation count is `recalled`: zero if an
+    /// invalidation has started since the reply was made.
     #[must_use]
     pub fn heard_at(self, recalled: u64) -> Valid {
         match self.recalled {

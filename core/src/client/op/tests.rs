@@ -43,7 +43,7 @@ protection: Protection { immutable: words.0 % 2 == 1, append_only: words.1 % 2 =
 
 proptest! {
     #[test]
-    fn entries_are_read_as_they_were_written(
+    fn entries_round_trip(
         plus in any::<bool>(),
         entries in prop::collection::vec(
             (attr(), any::<u64>(), prop::collection::vec(any::<u8>(), 1..=255)), 0..20),
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_can_be_read(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn entry_reader_accepts_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         prop_assert!(EntryReader::new(&bytes).count() <= bytes.len());
     }
 }
@@ -98,7 +98,7 @@ fn names_are_bounded_and_keep_their_bytes() {
 }
 
 #[test]
-fn an_extent_counts_the_blocks_it_touches() {
+fn io_range_counts_the_blocks_it_touches() {
     let blocks = |at, len| Stretch { at, len, place: Place::Hole }.blocks();
     assert_eq!(blocks(0, 4096), 1);
     assert_eq!(blocks(1, 4096), 2);

@@ -1,24 +1,24 @@
-//! Where file data is, and where it goes.
+//! Data transfers: byte ranges of a file, mapped to device blocks.
 
 use crate::format::{BLOCK_BYTES, BlockNo};
 use crate::lock::client::epochs::Epochs;
 use heapless::Vec;
 
-/// Most stretches one [`Transfer`] names. What is left is named by the next one.
+/// Maximum number of ranges in one [`Transfer`]. The rest goes into the next one.
 pub const STRETCHES_MAX: usize = 16;
 
-/// Where file data is on the device.
+/// A read or write of file data for the platform to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
-    /// Which way.
+    /// Read or write.
     pub direction: Direction,
-    /// Stretches in the order of the file, without gaps.
+    /// Contiguous ranges, in file order.
     pub stretches: Vec<Stretch, STRETCHES_MAX>,
-    /// Which blocks that were read ahead a read may use, if any.
+    /// The lock epochs for which a read may use blocks from the readahead cache, if any.
     pub epochs: Option<Epochs>,
 }
 
-/// Which way data goes.
+/// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// From the device to the caller.
@@ -27,33 +27,33 @@ pub enum Direction {
     Write,
 }
 
-/// Some of a file's bytes, one after the other, that are in one place.
+/// A byte range of a file with a single mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stretch {
     /// Offset in the file, in bytes.
     pub at: u64,
-    /// How many bytes, at least 1.
+    /// Length in bytes, at least 1.
     pub len: u32,
-    /// Where they are.
+    /// The mapping.
     pub place: Place,
 }
 
-/// Where bytes of a file are. The block is the one that holds the stretch's first byte, at the same
-/// offset in the block as in the file's block; those that follow hold the rest.
+/// The mapping of a range. The block number is that of the range's first byte, which has the same
+/// offset in the device block as in the file block; the rest is in the following blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
-    /// Nowhere: they are zero. Not in a write.
+    /// A hole, which reads as zeros. Never part of a write.
     Hole,
-    /// In these blocks. A write reads the first and the last if it covers only part of them, and
-    /// writes them whole.
+    /// Written blocks. A write that covers the first or last block partially does a
+    /// read-modify-write.
     Blocks(BlockNo),
-    /// In blocks whose contents mean nothing yet: read as zeros, and a write fills with zeros what
-    /// it doesn't cover of the first and the last.
+    /// Reserved, unwritten blocks. They read as zeros, and a write zero-fills the uncovered parts
+    /// of the first and last block.
     Fresh(BlockNo),
 }
 
 impl Stretch {
-    /// How many blocks it touches.
+    /// Number of blocks that the range touches.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         let block = BLOCK_BYTES as u64;

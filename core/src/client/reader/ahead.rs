@@ -1,30 +1,27 @@
-//! Reading ahead: what nearly every read will need, fetched once, when the first root is known.
+//! Prefetch of the blocks that nearly every read needs, once, when the first root is known.
 //!
 //! ```text
 //!            begin
 //!   Nothing -------> Upper: the manifest's root and its children
 //!      ^               |
 //!      |               v
-//!      |             Leaves: those of the manifest, from the newest level down,
-//!      |               |     for half of the budget at the most
+//!      |             Leaves: the manifest's leaves, from the newest level down,
+//!      |               |     for at most half of the budget
 //!      |               v
-//!      +---------- Runs: from the newest level down the filters, but those of the deepest level
-//!   the budget
-//!   is spent, or
-//!   something failed
+//!      +---------- Runs: the runs' filters, from the newest level down, except the deepest level
+//!   budget spent,
+//!   or an error
 //! ```
 //!
-//! A mount that knows nothing would ask the filter of each run of level 0 for the first key it
-//! reads, one after the other or not. This asks for them before anybody waits.
+//! A client with a cold cache would read the filter of every level 0 run for its first key. The
+//! prefetch reads them before any task waits.
 //!
 //! # Invariants
 //!
-//! * It reads one block at a time and gives way: it has no frame while others run short of them,
-//!   and a read of somebody else waits for one of its reads at the most.
-//! * It is worth a bounded number of blocks. Whatever fails ends it: who needs that block will be
-//!   told.
-//!
-//! What this module deliberately doesn't know: whether anybody will read.
+//! * It reads one block at a time, at low priority: it holds no frame while others lack one, and
+//!   delays another read by at most one of its own.
+//! * It reads at most `budget` blocks. Any failure ends it silently; a fill that needs the block
+//!   reports the error.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
@@ -46,20 +43,20 @@ enum Phase {
     Runs(ManifestKey, u16),
 }
 
-/// See the module.
+/// The state of the prefetch.
 pub(super) struct Ahead<'m> {
     id: RequestId,
     pins: Pins<'m>,
     phase: Phase,
     asleep: bool,
-    /// Blocks that may be read.
+    /// Maximum number of blocks to read.
     budget: u32,
-    /// Blocks that were.
+    /// Number of blocks read.
     spent: u32,
 }
 
 impl<'m> Ahead<'m> {
-    /// Carves what is this request to the cache, and may read so many blocks.
+    /// Allocates a prefetch of up to `budget` blocks, with this request index in the block cache.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         index: u32,
@@ -71,7 +68,7 @@ impl<'m> Ahead<'m> {
         Ok(Ahead { id, pins, phase: Phase::Nothing, asleep: false, budget, spent: 0 })
     }
 
-    /// The first root is known.
+    /// Starts the prefetch. Called when the first root is known.
     pub(super) fn begin(&mut self) {
         if self.budget > 0 {
             self.pins.begin(self.id);
@@ -79,12 +76,12 @@ impl<'m> Ahead<'m> {
         }
     }
 
-    /// What it waits for is there.
+    /// Resumes it after the block that it waits for has arrived.
     pub(super) fn wake(&mut self) {
         self.asleep = false;
     }
 
-    /// Goes on, by `budget` runs or blocks at the most.
+    /// Advances by at most `budget` runs or blocks.
     pub(super) fn step(&mut self, budget: u32, manifest: &Manifest, cache: &mut Cache<'m>) -> More {
         for _ in 0..budget {
             if self.asleep || self.phase == Phase::Nothing {
@@ -116,7 +113,7 @@ impl<'m> Ahead<'m> {
         More::Yes
     }
 
-    /// Obtains one more block, and says what comes then.
+    /// Fetches one more block and returns the next phase.
     fn advance(&mut self, manifest: &Manifest, cache: &mut Cache<'m>) -> Result<Phase, Stop> {
         match self.phase {
             Phase::Nothing => Ok(Phase::Nothing),
@@ -149,10 +146,10 @@ impl<'m> Ahead<'m> {
         if run.level > 0 && Some(run.level) == deepest {
             return Ok(Phase::Nothing);
         }
-        // Indices are scanned, which asks no filter.
-        let is_asked = !run.entry.zones[Zone::Fs as usize - 1].is_empty();
-        // It may be another than the one whose filters came before this, if the root has changed.
-        if is_asked && filter < run.place().filter_blocks() {
+        // Indices are scanned, which uses no filter.
+        let uses_filter = !run.entry.zones[Zone::Fs as usize - 1].is_empty();
+        // If the root has changed, this may be another run than in the previous step.
+        if uses_filter && filter < run.place().filter_blocks() {
             cache.get_run(&run.place().filter(filter), Magic::RunFilter, &mut self.pins)?;
             return Ok(Phase::Runs(run.key(), filter + 1));
         }
@@ -160,7 +157,7 @@ impl<'m> Ahead<'m> {
     }
 }
 
-/// Before all runs of the manifest.
+/// A key before all runs of the manifest.
 fn start() -> ManifestKey {
     manifest::key(0, &Rank { order: 0, first: Key::MIN.into() })
 }

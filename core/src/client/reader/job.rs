@@ -1,26 +1,23 @@
-//! One read of the log-structured tree, through waits, failing devices and roots that have become
-//! old.
+//! A single read of the LSM tree, with retries after waits, I/O errors and outdated roots.
 //!
 //! ```text
-//!            begin           the cache stops it, and wakes it
+//!            begin           waits for the block cache
 //!   Idle -----------> Ready <--------------------------------> Asleep
 //!    ^                | ^ |
 //!    |                | | +---> Done(Ok), Done(Err) ----> Idle
 //!    |                v | renew                  reset
 //!    |              Parked: Due --> Asked --> Confirmed
-//!    |                |          its root     and that is the
-//!    +----------------+          is asked for newest there is
+//!    |                |          the root is  the job's root
+//!    +----------------+          requested    is the newest
 //!          reset
 //! ```
 //!
 //! # Invariants
 //!
-//! * A job that isn't `Ready` or `Asleep` has nothing of the block cache.
-//! * A failed transfer is tried again a few times. What may come from an old root never ends a job:
-//!   it is renewed with a newer root, or with the same after a server has confirmed that *after the
-//!   failure*. Only if the very same block then fails the very same check is it broken.
-//!
-//! What this module deliberately doesn't know: the item cache, and who asks for roots.
+//! * A job that is not `Ready` or `Asleep` holds nothing in the block cache.
+//! * A failed read is tried up to `TRIES` times. An error that an outdated root could explain never
+//!   ends a job: it restarts with a newer root, or with the same one once the leader has confirmed
+//!   it *after the failure*. The block is corrupt only if it then fails the same check again.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
@@ -33,7 +30,7 @@ use crate::lsm::read::{Fill, Reach, is_stale};
 use crate::lsm::window::{Window, WindowLimits};
 use crate::node::More;
 
-/// How often a transfer may fail before the job does.
+/// Number of I/O errors after which a job fails.
 const TRIES: u32 = 4;
 
 /// A durable root.
@@ -43,27 +40,27 @@ pub(super) struct Root {
     pub(super) manifest: Manifest,
 }
 
-/// What a job reads.
+/// The target of a job.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum What {
-    /// Around a key.
+    /// The items around a key.
     Around(KeyBytes, KeyRange, Reach),
     /// The first item of a range.
     First(KeyRange),
 }
 
-/// What has been done about a root that doesn't lead where it should.
+/// The progress of the root request for a parked job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Question {
-    /// Nothing.
+    /// Not sent yet.
     Due,
-    /// A server was asked for its root.
+    /// Sent.
     Asked,
-    /// It has answered that this is the newest.
+    /// The leader has confirmed that the job's root is the newest.
     Confirmed,
 }
 
-/// See the module.
+/// The state of a job: see the module's diagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Idle,
@@ -73,22 +70,22 @@ pub(super) enum State {
     Done(Result<(), Error>),
 }
 
-/// See the module.
+/// A read of the LSM tree.
 pub(super) struct Job<'m> {
     pub(super) id: RequestId,
     pub(super) state: State,
     pub(super) fill: Fill<'m>,
     pins: Pins<'m>,
     what: What,
-    /// Which root it reads.
+    /// The commit of the root that it reads.
     pub(super) root: CommitNo,
-    /// A failure that no older root explains.
-    sure: Option<(CommitNo, Error)>,
+    /// A failure under a root that the leader has since confirmed.
+    confirmed_failure: Option<(CommitNo, Error)>,
     tries: u32,
 }
 
 impl<'m> Job<'m> {
-    /// Carves the job that is this request to the cache.
+    /// Allocates a job with this request index in the block cache.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         index: u32,
@@ -103,7 +100,7 @@ impl<'m> Job<'m> {
             pins: Pins::carve(arena, cache)?,
             what: What::First(KeyRange::all()),
             root: CommitNo(0),
-            sure: None,
+            confirmed_failure: None,
             tries: 0,
         })
     }
@@ -113,11 +110,11 @@ impl<'m> Job<'m> {
         assert!(self.state == State::Idle);
         self.id.generation = self.id.generation.wrapping_add(1);
         self.pins.begin(self.id);
-        (self.what, self.sure, self.tries) = (what, None, 0);
+        (self.what, self.confirmed_failure, self.tries) = (what, None, 0);
         self.renew(root);
     }
 
-    /// Begins anew, under this root.
+    /// Restarts under this root.
     pub(super) fn renew(&mut self, root: &Root) {
         match &self.what {
             What::Around(key, range, reach) => {
@@ -128,7 +125,7 @@ impl<'m> Job<'m> {
         (self.root, self.state) = (root.commit, State::Ready);
     }
 
-    /// Ends, wherever it is.
+    /// Aborts the job in any state.
     pub(super) fn reset(&mut self, cache: &mut Cache<'m>) {
         if self.state != State::Idle {
             cache.release(&mut self.pins);
@@ -136,7 +133,7 @@ impl<'m> Job<'m> {
         }
     }
 
-    /// What was found, and meanwhile how far that reaches.
+    /// The items found so far, and the key range that they cover.
     pub(super) fn window(&self) -> &Window<'m> {
         self.fill.window()
     }
@@ -146,7 +143,7 @@ impl<'m> Job<'m> {
         self.fill.first().map(|(key, _)| key)
     }
 
-    /// Whether it can go on now.
+    /// Whether the job can run now.
     pub(super) fn is_runnable(&self, newest: Option<&Root>) -> bool {
         match self.state {
             State::Ready => true,
@@ -161,23 +158,23 @@ impl<'m> Job<'m> {
         newest.is_some_and(|newest| newest.commit > self.root)
     }
 
-    /// Whether it can't go on unless a server is asked for its root.
+    /// Whether the job is blocked until the leader's root is requested.
     pub(super) fn is_question_due(&self, newest: Option<&Root>) -> bool {
         matches!(self.state, State::Parked(_, Question::Due)) && !self.is_old(newest)
     }
 
-    /// A server is being asked for its root.
+    /// Records that the leader's root was requested.
     pub(super) fn on_asked(&mut self) {
         if let State::Parked(_, question @ Question::Due) = &mut self.state {
             *question = Question::Asked;
         }
     }
 
-    /// A server was asked for its root and has answered, if that makes sense, with this one.
+    /// Handles the reply to a root request; `None` if the root in it is invalid.
     pub(super) fn on_answer(&mut self, commit: Option<CommitNo>) {
         if let State::Parked(error, question @ Question::Asked) = &mut self.state {
             if commit == Some(self.root) {
-                self.sure = Some((self.root, *error));
+                self.confirmed_failure = Some((self.root, *error));
                 *question = Question::Confirmed;
             } else {
                 *question = Question::Due;
@@ -185,8 +182,7 @@ impl<'m> Job<'m> {
         }
     }
 
-    /// Goes on reading, `budget` runs or leaves of the manifest at the most. Says what failed, if
-    /// something did.
+    /// Reads at most `budget` runs or manifest leaves. Returns the error, if one occurred.
     pub(super) fn step(
         &mut self,
         budget: u32,
@@ -204,7 +200,7 @@ impl<'m> Job<'m> {
                 self.state = State::Asleep;
                 None
             }
-            Err(Stop::Wait(Wait::Commit)) => unreachable!("nothing is changed"),
+            Err(Stop::Wait(Wait::Commit)) => unreachable!("a job only reads"),
             Err(Stop::Fail(error)) => {
                 cache.release(&mut self.pins);
                 self.state = self.judge(error, self.is_old(Some(newest)));
@@ -213,7 +209,7 @@ impl<'m> Job<'m> {
         }
     }
 
-    /// What becomes of a job that has met this, under a root that may be known to be old.
+    /// The job's state after an error. `is_old` means that a newer root is known.
     fn judge(&mut self, error: Error, is_old: bool) -> State {
         match error {
             Error::Io { .. } => {
@@ -221,7 +217,7 @@ impl<'m> Job<'m> {
                 if self.tries < TRIES { State::Ready } else { State::Done(Err(error)) }
             }
             Error::Corrupt { .. } => {
-                let open = is_stale(&error) && self.sure != Some((self.root, error));
+                let open = is_stale(&error) && self.confirmed_failure != Some((self.root, error));
                 if open || is_old {
                     State::Parked(error, Question::Due)
                 } else {
@@ -232,7 +228,7 @@ impl<'m> Job<'m> {
         }
     }
 
-    /// Gives up what lies outside what has been read so far: the range from now on.
+    /// Restricts the job to the range that its window still covers, and returns that range.
     pub(super) fn narrow(&mut self) -> KeyRange {
         let narrowed = *self.fill.window().range();
         if let What::Around(_, range, _) = &mut self.what {

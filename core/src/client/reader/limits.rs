@@ -1,4 +1,4 @@
-//! How large a reader is, and which sizes work.
+//! Size limits of the reader, and their validation.
 
 use crate::block;
 use crate::lsm::read::PINS_PER_FILL;
@@ -8,27 +8,25 @@ use core::fmt;
 /// The size of a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReaderLimits {
-    /// Fills at once. More than the item cache has are of no use.
+    /// Concurrent fills. More than the item cache allows are useless.
     pub fills: u32,
-    /// Blocks in memory: what the fills and the search at work have obtained, and what is kept of
-    /// runs and of the manifest so that it needn't be read again.
+    /// Block cache frames, for the blocks that active jobs have pinned and for cached blocks of
+    /// runs and the manifest.
     pub frames: u32,
-    /// Blocks that are read ahead when the first root is known: of the manifest and of filters,
-    /// those first that most reads will need.
+    /// Manifest and filter blocks to prefetch when the first root is known, most useful first.
     pub ahead: u32,
-    /// What one fill brings at the most. There are as many windows as fills, and one for the
-    /// search or scan.
+    /// Maximum size of one fill. There is one window per fill, and one for the search or scan.
     pub window: WindowLimits,
 }
 
-/// The limit that is too small.
+/// An invalid limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReaderLimitsError {
-    /// No fill could ever begin, or there are more than can be numbered.
+    /// No fills, or too many to number.
     Fills,
-    /// Not even one fill could obtain all that it needs at once; or more than can be numbered.
+    /// Too few frames for one fill, or too many to number.
     Frames,
-    /// A window couldn't hold the largest item.
+    /// A window cannot hold the largest item.
     Window(WindowLimitsError),
 }
 
@@ -46,7 +44,7 @@ impl fmt::Display for ReaderLimitsError {
 }
 
 impl ReaderLimits {
-    /// The least that works.
+    /// The smallest valid limits.
     pub const LEAST: ReaderLimits = ReaderLimits {
         fills: 1,
         frames: PINS_PER_FILL,
@@ -54,7 +52,7 @@ impl ReaderLimits {
         window: WindowLimits { items: 1, bytes: ITEM_BYTES_MAX },
     };
 
-    /// Whether a reader of these limits always makes progress.
+    /// Checks that a reader with these limits always makes progress.
     pub fn validate(&self) -> Result<(), ReaderLimitsError> {
         if self.fills == 0 || self.fills >= 1 << 16 {
             return Err(ReaderLimitsError::Fills);
@@ -63,7 +61,7 @@ impl ReaderLimits {
         self.window.validate().map_err(ReaderLimitsError::Window)
     }
 
-    /// Those of a block cache that is only read from.
+    /// The limits of its read-only block cache.
     pub(super) fn cache(&self) -> block::Limits {
         block::Limits {
             frames: self.frames,

@@ -1,4 +1,5 @@
-//! Looks for items beside the item cache: for the first in a range, or as many as a window takes.
+//! Reads that bypass the item cache: a search for the first item in a range, or a scan of one
+//! window.
 
 use super::job::What;
 use super::{Busy, Reader, job, key_range};
@@ -9,21 +10,21 @@ use crate::lsm::read::Reach;
 use crate::lsm::window::Window;
 use zerocopy::transmute;
 
-/// The search, or the scan, whose job comes after those of all fills.
+/// The state of the search or scan. Its job follows those of the fills.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Search {
     Idle,
     Running,
-    /// To be told.
+    /// The search has ended; the event is pending.
     Over(Result<Option<Key>, Error>),
     Scanning,
-    /// To be told.
+    /// The scan has ended; the event is pending.
     Scanned(Result<(), Error>),
-    /// What a scan has found is there to be looked at.
+    /// The scan's result is available.
     Shown,
 }
 
-/// What a scan has found.
+/// The result of a scan.
 pub struct Scanned<'a, 'm> {
     window: &'a Window<'m>,
 }
@@ -34,7 +35,7 @@ impl Scanned<'_, '_> {
         (0..self.window.len()).map(|nth| self.window.get(nth).0)
     }
 
-    /// There are no others up to this key.
+    /// The scan is complete up to this key.
     #[must_use]
     pub fn last(&self) -> &KeyBytes {
         &self.window.range().last
@@ -42,8 +43,8 @@ impl Scanned<'_, '_> {
 }
 
 impl<'m> Reader<'m> {
-    /// Begins to look for the first item in a range, beside the item cache, as of a root no older
-    /// than the newest known. One at a time; answered by
+    /// Starts a search for the first item in a range, bypassing the item cache, under a root no
+    /// older than the newest known. Only one runs at a time; it ends with
     /// [`ReaderEvent::Searched`](super::ReaderEvent::Searched).
     pub fn search(&mut self, range: Range) -> Result<(), Busy> {
         let root = self.newest.filter(|_| self.search == Search::Idle);
@@ -55,8 +56,8 @@ impl<'m> Reader<'m> {
         Ok(())
     }
 
-    /// Begins to look for the first items in a range, as many as one window takes: as
-    /// [`search`](Self::search), beside which it doesn't run. Answered by
+    /// As [`search`](Self::search), but finds as many items as fit in one window. It cannot run at
+    /// the same time as a search, and ends with
     /// [`ReaderEvent::Scanned`](super::ReaderEvent::Scanned).
     pub fn scan(&mut self, range: Range) -> Result<(), Busy> {
         let root = self.newest.filter(|_| self.search == Search::Idle);
@@ -69,14 +70,14 @@ impl<'m> Reader<'m> {
         Ok(())
     }
 
-    /// What the last scan has found, until that is [ended](Self::end_scan).
+    /// The result of the last scan, until [`end_scan`](Self::end_scan).
     #[must_use]
     pub fn scanned(&self) -> Option<Scanned<'_, 'm>> {
         let job = self.jobs.last().and_then(Option::as_ref)?;
         (self.search == Search::Shown).then(|| Scanned { window: job.window() })
     }
 
-    /// What the last scan has found is needed no more.
+    /// Releases the result of the last scan.
     pub fn end_scan(&mut self) {
         if self.search == Search::Shown {
             job(self.jobs, self.slots.len()).reset(&mut self.cache);

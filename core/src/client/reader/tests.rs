@@ -1,4 +1,4 @@
-//! The reader, case by case and against a model.
+//! Unit tests and model tests of the reader.
 
 extern crate std;
 
@@ -43,13 +43,13 @@ fn item_limits(fills: u32) -> Limits {
     Limits { items: 2000, chunks: 6000, ranges: 200, fills, ..least }
 }
 
-/// A mount's item cache and reader, over a device on which somebody else writes.
+/// A client's item cache and reader, on a device that another node writes.
 struct Bench {
     story: Story,
     items: ItemCache<'static>,
     reader: Reader<'static>,
-    flying: Vec<BlockRequest<'static>>,
-    /// One read in so many fails. 0: none.
+    in_flight: Vec<BlockRequest<'static>>,
+    /// One read in this many fails; 0 for none.
     read_errors: u64,
     rng: Rng,
 }
@@ -69,13 +69,13 @@ impl Bench {
             story: Story::new(seed, CHANGE_MAX as u32),
             items: carve(|arena| ItemCache::carve(arena, item_limits)),
             reader: carve(|arena| Reader::carve(arena, limits, &volume)),
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             read_errors: 0,
             rng: Rng(!seed),
         }
     }
 
-    /// A bench on whose device these are.
+    /// A bench whose device holds these runs.
     fn with(seed: u64, runs: impl IntoIterator<Item = Items>) -> Bench {
         let mut bench = Bench::new(seed, &ROOMY, &item_limits(ROOMY.fills));
         bench.record(runs);
@@ -104,22 +104,22 @@ impl Bench {
     }
 
     fn want(&mut self, at: Key) -> Result<(), Busy> {
-        let miss = self.items.lookup(&at).map(drop).expect_err("it is known");
+        let miss = self.items.lookup(&at).map(drop).expect_err("the key is already known");
         self.reader.want(&mut self.items, at, miss.gap)
     }
 
     fn step(&mut self) {
         while self.reader.step(&mut self.items, 7) == More::Yes {}
         while let Some(request) = self.reader.poll_request() {
-            self.flying.push(request);
+            self.in_flight.push(request);
         }
-        assert_eq!(self.reader.in_flight(), self.flying.len() as u32);
+        assert_eq!(self.reader.in_flight(), self.in_flight.len() as u32);
     }
 
-    /// Completes the read that was submitted at this place of those in flight.
+    /// Completes the in-flight read at this index.
     fn complete(&mut self, at: usize) {
-        let BlockRequest { tag, mut op } = self.flying.remove(at);
-        let BlockOp::Read(blkno, buffer) = &mut op else { panic!("it only reads") };
+        let BlockRequest { tag, mut op } = self.in_flight.remove(at);
+        let BlockOp::Read(blkno, buffer) = &mut op else { panic!("the reader must only read") };
         assert!(tag.0 < Reader::TAGS);
         buffer.0.copy_from_slice(&self.story.rig.disk.read(*blkno).0);
         let fails = self.read_errors > 0 && self.rng.one_in(self.read_errors);
@@ -127,16 +127,16 @@ impl Bench {
         self.reader.handle_completion(Completion { tag, op, result });
     }
 
-    /// Lets everything go on until nothing does: the events.
+    /// Runs until idle and returns the events.
     fn run(&mut self) -> Vec<ReaderEvent> {
         let mut events = Vec::new();
         loop {
             self.step();
             events.extend(core::iter::from_fn(|| self.reader.poll_event()));
-            if self.flying.is_empty() {
+            if self.in_flight.is_empty() {
                 return events;
             }
-            let at = self.rng.below(self.flying.len() as u64) as usize;
+            let at = self.rng.below(self.in_flight.len() as u64) as usize;
             self.complete(at);
         }
     }
@@ -146,7 +146,7 @@ impl Bench {
         Ok(value.map(|value| value.copy_to(&mut [0; 600]).to_vec()))
     }
 
-    /// Looks a key up, and fills as long as that takes.
+    /// Looks up a key, filling until it is known.
     fn lookup(&mut self, key: Key) -> Option<Vec<u8>> {
         loop {
             match self.value(key) {
@@ -183,13 +183,13 @@ impl Bench {
         keys
     }
 
-    /// Blocks of the runs that are there.
+    /// Number of blocks in all runs.
     fn run_blocks(&self) -> u64 {
-        // The story's runs lie from here on, one behind the other while nothing is merged.
+        // Runs are stored consecutively from this block on, until they are compacted.
         self.story.rig.disk.0.range(4096..).count() as u64
     }
 
-    fn spoil(&mut self, blkno: BlockNo) {
+    fn flip_bit(&mut self, blkno: BlockNo) {
         self.story.rig.disk.0.get_mut(&blkno.0).unwrap().0[2000] ^= 1;
     }
 }
@@ -209,7 +209,7 @@ fn text(value: Option<Vec<u8>>) -> Option<String> {
 }
 
 #[test]
-fn a_missing_key_comes_with_its_neighbours() {
+fn fill_includes_neighbours_of_missed_key() {
     let mut bench = Bench::with(1, [inodes(1..=20, "old"), inodes([7], "new")]);
     assert_eq!(text(bench.lookup(inode(7))).as_deref(), Some("new"));
     assert_eq!(text(bench.value(inode(7)).unwrap()).as_deref(), Some("new"));
@@ -232,7 +232,7 @@ fn limits_that_make_no_progress_are_refused() {
 }
 
 #[test]
-fn a_want_without_a_root_asks_for_one() {
+fn fill_without_root_requests_one() {
     let mut bench = Bench::new(1, &ROOMY, &item_limits(4));
     assert_eq!(bench.want(inode(1)), Err(Busy));
     assert_eq!(bench.reader.search(Range { first: FIRST, last: LAST }), Err(Busy));
@@ -240,10 +240,10 @@ fn a_want_without_a_root_asks_for_one() {
     assert_eq!(bench.want(inode(1)), Err(Busy));
     assert_eq!(bench.run(), []);
     bench.reader.answer_root(&bench.root()).unwrap();
-    // Not even a manifest is there: nothing is read.
+    // The manifest is empty, so nothing is read.
     assert_eq!(bench.lookup(inode(1)), None);
     assert_eq!(bench.reader.counters().reads, 0);
-    // A root of the item cache's that the reader has not been told of.
+    // The item cache knows a root that the reader does not.
     bench.items.note_root(CommitNo(100));
     let _ = bench.items.invalidate(&Range { first: FIRST, last: LAST }, 1);
     assert_eq!(bench.want(inode(1)), Err(Busy));
@@ -251,7 +251,7 @@ fn a_want_without_a_root_asks_for_one() {
 }
 
 #[test]
-fn a_root_that_can_not_be_is_refused() {
+fn invalid_root_is_rejected() {
     let mut bench = Bench::with(1, [inodes([1], "one")]);
     let root = bench.root();
     let commit = CommitNo(root.commit.0 + 1);
@@ -265,7 +265,7 @@ fn a_root_that_can_not_be_is_refused() {
 }
 
 #[test]
-fn what_was_read_ahead_is_not_read_again() {
+fn prefetched_blocks_are_not_read_again() {
     let run = |owner: u64| -> Items {
         (0..20)
             .map(|n| (KeyBytes::from(Fields::inode(Ino(owner + 16 * n))), Some(Vec::new())))
@@ -287,8 +287,8 @@ fn what_was_read_ahead_is_not_read_again() {
 }
 
 #[test]
-fn wants_join_a_fill_and_hear_as_soon_as_it_gives_them_up() {
-    // The newer run says of inode 900 only that it hasn't got it: that narrows the fill.
+fn joined_requests_wake_when_fill_drops_their_keys() {
+    // The newer run's filter excludes only inode 900, which narrows the fill.
     let mut bench = Bench::with(1, [inodes(1..1000, "old"), inodes([1, 1500], "new")]);
     let everything = Range { first: FIRST, last: LAST };
     for ino in [900, 3, 901, 900] {
@@ -299,19 +299,19 @@ fn wants_join_a_fill_and_hear_as_soon_as_it_gives_them_up() {
     while events.is_empty() {
         bench.step();
         events.extend(core::iter::from_fn(|| bench.reader.poll_event()));
-        if !bench.flying.is_empty() {
+        if !bench.in_flight.is_empty() {
             bench.complete(0);
         }
     }
-    // Those on the other side of what is left of it, and nobody else.
-    let told = |ino| {
+    // Only the requests outside the narrowed range are answered.
+    let answered = |ino| {
         let ranges = events.iter().filter_map(|event| match event {
             ReaderEvent::Filled { range } => Some(range),
             _ => None,
         });
         ranges.filter(|range| range.contains(&inode(ino))).count()
     };
-    assert_eq!([told(900), told(3), told(901)], [0, 1, 1]);
+    assert_eq!([answered(900), answered(3), answered(901)], [0, 1, 1]);
     assert_eq!(bench.want(inode(3)), Ok(()));
     assert_eq!(bench.reader.counters().joins, 3, "a fill of its own");
     assert_eq!(bench.run().len(), 2);
@@ -319,7 +319,7 @@ fn wants_join_a_fill_and_hear_as_soon_as_it_gives_them_up() {
 }
 
 #[test]
-fn as_many_fills_as_there_may_be_run_at_once() {
+fn fills_run_concurrently_up_to_the_limit() {
     let mut bench = Bench::with(1, [inodes(1..1000, "x")]);
     for ino in 1..=4 {
         assert_eq!(bench.reader.want(&mut bench.items, inode(ino), one(inode(ino))), Ok(()));
@@ -334,37 +334,37 @@ fn as_many_fills_as_there_may_be_run_at_once() {
 }
 
 #[test]
-fn what_is_in_memory_is_brought_at_once() {
+fn fill_from_cached_blocks_completes_immediately() {
     let mut bench = Bench::with(1, [inodes(1..1000, "x"), inodes([7, 3000], "new")]);
     let now = |bench: &mut Bench, ino| {
         bench.reader.want_now(&mut bench.items, inode(ino), one(inode(ino)))
     };
-    assert_eq!(now(&mut bench, 7), Ok(Now::Wanted), "the device is asked");
+    assert_eq!(now(&mut bench, 7), Ok(Now::Wanted), "a block must be read");
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(7)) }]);
     assert_eq!(text(bench.value(inode(7)).unwrap()).as_deref(), Some("new"));
-    // Its answer is in the blocks that were read for the neighbour.
+    // The item is in the blocks that were read for its neighbour.
     let reads = bench.reader.counters().reads;
-    assert_eq!(now(&mut bench, 8), Ok(Now::Wanted), "but for the older run's");
+    assert_eq!(now(&mut bench, 8), Ok(Now::Wanted), "the older run must be read");
     assert_eq!(bench.run().len(), 1);
     assert!(bench.reader.counters().reads > reads);
     let reads = bench.reader.counters().reads;
     assert_eq!(now(&mut bench, 9), Ok(Now::Filled));
     assert_eq!(text(bench.value(inode(9)).unwrap()).as_deref(), Some("x"));
-    assert_eq!(bench.run(), [], "nobody waits");
+    assert_eq!(bench.run(), [], "no event is pending");
     assert_eq!((bench.reader.counters().reads, bench.reader.counters().prompt), (reads, 1));
     assert_eq!(bench.items.usage().fills, 0);
-    // A fill that runs already is joined.
+    // A request joins a running fill.
     assert_eq!(bench.reader.want(&mut bench.items, inode(10), one(inode(10))), Ok(()));
     assert_eq!(now(&mut bench, 10), Ok(Now::Wanted));
     assert_eq!(bench.run().len(), 1);
-    // The item cache knows of a newer root than any that could be read.
+    // The item cache knows a newer root than the reader.
     bench.items.note_root(CommitNo(100));
     assert_eq!(now(&mut bench, 11), Err(Busy));
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
 }
 
 #[test]
-fn what_is_invalidated_meanwhile_is_not_brought() {
+fn invalidated_keys_are_not_filled() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     bench.want(inode(5)).unwrap();
     bench.step();
@@ -372,7 +372,7 @@ fn what_is_invalidated_meanwhile_is_not_brought() {
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(5)) }]);
     assert!(bench.value(inode(5)).is_err());
     assert_eq!(bench.reader.counters().overtaken, 1);
-    // Begun again, it is for this key alone.
+    // The restarted fill is for this key alone.
     bench.want(inode(5)).unwrap();
     bench.step();
     let _ = bench.items.invalidate(&Range { first: inode(6), last: inode(10) }, 100);
@@ -384,7 +384,7 @@ fn what_is_invalidated_meanwhile_is_not_brought() {
 }
 
 #[test]
-fn a_device_that_fails_is_tried_again_a_few_times() {
+fn io_errors_are_retried_up_to_the_limit() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     bench.want(inode(5)).unwrap();
     for _ in 0..3 {
@@ -399,7 +399,7 @@ fn a_device_that_fails_is_tried_again_a_few_times() {
     bench.reader.want(&mut bench.items, inode(6), one(inode(6))).unwrap();
     bench.read_errors = 1;
     let [ReaderEvent::Failed { at, range, error: Error::Io { .. } }] = bench.run()[..] else {
-        panic!("it fails")
+        panic!("expected an I/O failure")
     };
     assert_eq!((at, range), (inode(5), Range { first: inode(5), last: inode(6) }));
     assert_eq!(bench.reader.counters().io_errors, 4);
@@ -408,12 +408,14 @@ fn a_device_that_fails_is_tried_again_a_few_times() {
     assert!(bench.lookup(inode(6)).is_some());
 }
 
-/// The first block that a lookup of this key reads of a run.
+/// The first run block that a lookup of this key reads.
 fn block_of(bench: &mut Bench, key: Key) -> BlockNo {
     bench.reader.want(&mut bench.items, key, one(key)).unwrap();
     loop {
         bench.step();
-        let BlockOp::Read(blkno, _) = bench.flying[0].op else { panic!("it only reads") };
+        let BlockOp::Read(blkno, _) = bench.in_flight[0].op else {
+            panic!("the reader must only read")
+        };
         if blkno.0 >= 4096 {
             break blkno;
         }
@@ -422,12 +424,12 @@ fn block_of(bench: &mut Bench, key: Key) -> BlockNo {
 }
 
 #[test]
-fn what_fails_under_a_root_that_is_the_newest_is_broken() {
+fn failure_under_confirmed_root_is_corruption() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     let blkno = block_of(&mut bench, inode(5));
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
-    // To hear the same root from somebody who wasn't asked says nothing.
+    // An unsolicited copy of the same root confirms nothing.
     bench.reader.set_root(&bench.root()).unwrap();
     assert_eq!(bench.run(), []);
     bench.reader.answer_root(&bench.root()).unwrap();
@@ -435,31 +437,31 @@ fn what_fails_under_a_root_that_is_the_newest_is_broken() {
     let failed = ReaderEvent::Failed { at: inode(5), range: one(inode(5)), error };
     assert_eq!(bench.run(), [failed]);
     assert_eq!((bench.items.usage().fills, bench.reader.counters().failures), (0, 1));
-    // Others are asked anew; and a block that can be read again is as good as any.
+    // A later fill requests the root again, and succeeds if the block has become readable.
     bench.want(inode(6)).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     bench.reader.answer_root(&bench.root()).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(6)) }]);
     assert!(bench.value(inode(6)).unwrap().is_some());
 }
 
 #[test]
-fn an_answer_confirms_nothing_that_failed_after_the_question() {
+fn root_reply_does_not_confirm_later_failure() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     let blkno = block_of(&mut bench, inode(5));
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     bench.reader.want(&mut bench.items, inode(6), one(inode(6))).unwrap();
-    assert_eq!(bench.run(), [], "one question at a time");
+    assert_eq!(bench.run(), [], "one root request at a time");
     bench.reader.answer_root(&bench.root()).unwrap();
     let events = bench.run();
     let [ReaderEvent::RootWanted, ReaderEvent::Failed { at, .. }] = events[..] else {
-        panic!("the first has failed, the other asks: {events:?}")
+        panic!("expected a root request and one failure: {events:?}")
     };
     assert_eq!(at, inode(5));
-    // A newer root goes before any answer.
-    bench.spoil(blkno);
+    // A newer root restarts the job without waiting for the reply.
+    bench.flip_bit(blkno);
     bench.record([inodes([6], "new")]);
     bench.reader.set_root(&bench.root()).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(6)) }]);
@@ -470,13 +472,13 @@ fn an_answer_confirms_nothing_that_failed_after_the_question() {
 fn a_root_older_than_the_newest_known_confirms_nothing() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     let blkno = block_of(&mut bench, inode(5));
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     let root = bench.root();
     let old = ManifestRoot { commit: CommitNo(root.commit.0 - 1), ..root };
     bench.reader.answer_root(&old).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
-    // Nor does what is no root at all.
+    // An invalid root confirms nothing either.
     bench.reader.answer_root(&ManifestRoot { height: 99, ..root }).unwrap_err();
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     bench.reader.answer_root(&root).unwrap();
@@ -484,13 +486,13 @@ fn a_root_older_than_the_newest_known_confirms_nothing() {
 }
 
 #[test]
-fn a_parked_fill_whose_lock_is_given_up_does_not_go_on() {
+fn parked_fill_ends_when_its_lock_is_released() {
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     let blkno = block_of(&mut bench, inode(5));
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     let _ = bench.items.invalidate(&one(inode(5)), 10);
-    bench.spoil(blkno);
+    bench.flip_bit(blkno);
     bench.reader.answer_root(&bench.root()).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(5)) }]);
     assert!(bench.value(inode(5)).is_err());
@@ -516,7 +518,7 @@ fn a_search_finds_the_first_item_and_fills_nothing() {
 }
 
 #[test]
-fn a_scan_shows_what_one_window_takes_until_it_is_ended() {
+fn scan_result_is_kept_until_end_scan() {
     let tombstones = inodes(1..300, "x").into_keys().map(|key| (key, None)).collect();
     let mut bench = Bench::with(1, [inodes(1..400, "x"), tombstones]);
     let range = Range { first: inode(2), last: inode(1000) };
@@ -546,7 +548,7 @@ fn a_scan_shows_what_one_window_takes_until_it_is_ended() {
     bench.reader.search(range).unwrap();
 }
 
-/// Runs that all have a part of a long directory, of an inode's attributes, and of inodes.
+/// Runs that each hold part of a large directory, of an inode's xattrs, and of a range of inodes.
 fn long_runs() -> Vec<Items> {
     let dir = Ino(50);
     let entry = |n: u64| Fields::readdir(dir, n);
@@ -556,7 +558,7 @@ fn long_runs() -> Vec<Items> {
     for (n, key) in keys.enumerate() {
         runs[n / 3 % 3].insert(key.into(), Some(std::vec![n as u8; 40]));
     }
-    // This one has nothing of the directory, and its filter says so.
+    // This run has no item of the directory, as its filter shows.
     runs.push(inodes([1, 1 << 40], "far apart"));
     runs
 }

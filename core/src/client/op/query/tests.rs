@@ -1,4 +1,4 @@
-//! What is written into lent memory, and read from it.
+//! Tests of the encoding of query replies.
 
 extern crate std;
 
@@ -10,7 +10,7 @@ fn at(seq: u64, ino: u64) -> Position {
 }
 
 #[test]
-fn positions_follow_one_another() {
+fn next_position_carries() {
     assert_eq!(at(3, 4).next(), Some(at(3, 5)));
     assert_eq!(at(3, u64::MAX).next(), Some(at(4, 0)));
     assert_eq!(Position::LAST.next(), None);
@@ -19,7 +19,7 @@ fn positions_follow_one_another() {
 }
 
 #[test]
-fn a_page_holds_what_fits() {
+fn page_takes_entries_until_full() {
     let mut bytes = [0xff; 40 + 2 * 16 + 7];
     let mut writer = PageWriter::new(&mut bytes).unwrap();
     assert!(writer.is_empty());
@@ -35,7 +35,7 @@ fn a_page_holds_what_fits() {
 }
 
 #[test]
-fn a_page_that_lies_is_none() {
+fn page_with_bad_entry_count_is_rejected() {
     let mut bytes = [0xff; 256];
     assert!(Page::parse(&bytes).is_none());
     bytes[32..40].fill(0);
@@ -43,7 +43,7 @@ fn a_page_that_lies_is_none() {
 }
 
 #[test]
-fn a_path_is_written_from_its_end() {
+fn path_is_written_last_component_first() {
     let mut bytes = [0; 16 + 9];
     let link = Link { dir: Ino(7), pos: 3 };
     let mut writer = PathWriter::new(&mut bytes);

@@ -1,5 +1,5 @@
-//! Histories of a mount that reads, changes and makes durable while others do, and while runs are
-//! merged and their blocks are used again: every answer of the item cache must be the truth.
+//! Random histories in which a client reads, writes and commits while other clients do too, and
+//! runs are compacted and their blocks reused. Every lookup in the item cache must match the model.
 
 extern crate std;
 
@@ -22,7 +22,7 @@ use zerocopy::transmute;
 
 /// Locks that each cover four inodes, and one that covers the indices.
 const LOCKS: usize = 7;
-/// Questions at once.
+/// Maximum number of concurrent lookups.
 const TASKS: usize = 8;
 
 fn lock_of(key: &Key) -> usize {
@@ -54,7 +54,7 @@ enum Wait {
     Any,
 }
 
-/// A question, asked until it is answered.
+/// A lookup or scan, retried until it completes.
 struct Task {
     at: Key,
     /// The last key of a scan; none for a lookup.
@@ -77,17 +77,17 @@ struct Totals {
 struct Mount {
     bench: Bench,
     truth: Model,
-    /// Locks that another mount has.
+    /// Locks that another client holds.
     foreign: [bool; LOCKS],
     tasks: Vec<Task>,
-    /// Wants that have been accepted and not answered.
+    /// Keys of accepted fill requests that are not answered yet.
     wanted: BTreeSet<Key>,
-    /// A server was asked for its root.
+    /// A root request is outstanding.
     asked: bool,
     /// The range of the search, and the items of each root that it may read.
     search: Option<(Range, Vec<Rc<Model>>)>,
-    /// The items of the newest root that the reader was told.
-    told: Rc<Model>,
+    /// The items of the newest root given to the reader.
+    root_items: Rc<Model>,
     totals: Totals,
 }
 
@@ -124,7 +124,7 @@ impl Mount {
             wanted: BTreeSet::new(),
             asked: false,
             search: None,
-            told: Rc::default(),
+            root_items: Rc::default(),
             totals: Totals::default(),
         }
     }
@@ -163,7 +163,7 @@ impl Mount {
         }
     }
 
-    /// A new question.
+    /// Starts a lookup or scan.
     fn ask(&mut self) {
         let at = self.random_key();
         let last = self.one_in(3).then(|| {
@@ -173,7 +173,7 @@ impl Mount {
         self.tasks.push(Task { at, last, wait: Wait::Ready });
     }
 
-    /// Runs a question that can run.
+    /// Runs one ready task.
     fn run_one(&mut self) {
         let held = |task: &Task, foreign: &[bool]| !foreign[lock_of(&task.at)];
         let ready: Vec<usize> = (0..self.tasks.len())
@@ -203,7 +203,7 @@ impl Mount {
         Ok(())
     }
 
-    /// One item of a scan; where it goes on.
+    /// Checks one item of a scan and returns the next key.
     fn check_next(&mut self, at: Key, last: Key) -> Result<Option<Key>, Miss> {
         let found = self.bench.items.next(&at, &last)?;
         let found = found.map(|item| (item.key, item.value.copy_to(&mut [0; 600]).to_vec()));
@@ -225,7 +225,7 @@ impl Mount {
         };
         match wanted {
             Ok(Now::Filled) => {
-                // Who waits for the key by an event still gets one.
+                // No request that waits for an event may be left without one.
                 assert!(!self.wanted.contains(&miss.at));
                 Wait::Ready
             }
@@ -241,7 +241,7 @@ impl Mount {
         let budget = 1 + self.below(20) as u32;
         let _ = self.bench.reader.step(&mut self.bench.items, budget);
         while let Some(request) = self.bench.reader.poll_request() {
-            self.bench.flying.push(request);
+            self.bench.in_flight.push(request);
         }
         while let Some(event) = self.bench.reader.poll_event() {
             self.on_event(event);
@@ -253,14 +253,14 @@ impl Mount {
         match event {
             ReaderEvent::Filled { range } => self.on_end(&range),
             ReaderEvent::Failed { at, range, error } => {
-                assert!(matches!(error, Error::Io { .. }), "nothing is broken: {error:?}");
+                assert!(matches!(error, Error::Io { .. }), "unexpected corruption: {error:?}");
                 assert!(self.bench.read_errors > 0 && range.contains(&at));
                 self.totals.io_failures += 1;
                 self.tasks.retain(|task| task.wait != Wait::Fill(at));
                 self.on_end(&range);
             }
             ReaderEvent::RootWanted => {
-                assert!(!self.asked, "one question at a time");
+                assert!(!self.asked, "one root request at a time");
                 self.asked = true;
             }
             ReaderEvent::Searched(found) => self.on_searched(found),
@@ -268,7 +268,7 @@ impl Mount {
         }
     }
 
-    /// The wants of this range are answered.
+    /// Wakes the requests in this range.
     fn on_end(&mut self, range: &Range) {
         let answered: Vec<Key> = self.wanted.range(range.first..=range.last).copied().collect();
         for at in answered {
@@ -284,13 +284,13 @@ impl Mount {
     }
 
     fn complete(&mut self) {
-        if !self.bench.flying.is_empty() {
-            let at = self.below(self.bench.flying.len() as u64) as usize;
+        if !self.bench.in_flight.is_empty() {
+            let at = self.below(self.bench.in_flight.len() as u64) as usize;
             self.bench.complete(at);
         }
     }
 
-    /// Changes an item under a lock that is held, if what there is of it is known.
+    /// Changes a known item under a held lock.
     fn change(&mut self) {
         let keys: [Key; 8] = core::array::from_fn(|_| self.random_key());
         let known = keys.into_iter().filter(|key| !self.foreign[lock_of(key)]).find_map(|key| {
@@ -316,7 +316,7 @@ impl Mount {
         self.totals.changes += 1;
     }
 
-    /// This mount's changes become durable.
+    /// Commits this client's changes.
     fn transact(&mut self) {
         while self.bench.items.step(100) == More::Yes {}
         let Ok(snapshot) = self.bench.items.begin_snapshot() else { return };
@@ -329,14 +329,14 @@ impl Mount {
         self.bench.story.record(taken);
         self.make_story_durable();
         assert!(self.bench.items.snapshot_done(snapshot, self.bench.root().commit));
-        self.tell();
+        self.grant_all();
         if self.one_in(2) {
             while self.bench.items.step(100) == More::Yes {}
         }
         self.totals.transactions += 1;
     }
 
-    /// Another mount takes some of the locks, and changes what is under them.
+    /// Lets another client take a lock and change items under it.
     fn other_changes(&mut self) {
         let mut changes = Items::new();
         let lock = self.below(LOCKS as u64) as usize;
@@ -374,11 +374,11 @@ impl Mount {
         self.bench.story.run(op);
     }
 
-    /// Everything becomes durable, and the mount may or may not hear of it.
+    /// Commits everything, and may or may not notify the client.
     fn advance(&mut self) {
         self.make_story_durable();
         if self.one_in(2) {
-            self.tell();
+            self.grant_all();
         }
     }
 
@@ -387,17 +387,17 @@ impl Mount {
         self.bench.story.commit();
     }
 
-    /// The reader knows of the durable root.
-    fn on_told(&mut self) {
-        self.told = self.bench.story.rig.durable.world.model.clone();
+    /// Records that the reader knows the durable root.
+    fn on_root(&mut self) {
+        self.root_items = self.bench.story.rig.durable.world.model.clone();
         if let Some((_, models)) = &mut self.search {
-            models.push(self.told.clone());
+            models.push(self.root_items.clone());
         }
         self.wake_any();
     }
 
-    /// The mount is granted all locks, with the durable root.
-    fn tell(&mut self) {
+    /// Grants the client all locks, with the durable root.
+    fn grant_all(&mut self) {
         let durable = &self.bench.story.rig.durable.world;
         if durable.next_order != self.bench.story.rig.world.next_order {
             return;
@@ -406,14 +406,14 @@ impl Mount {
         self.bench.items.note_root(root.commit);
         self.bench.reader.set_root(&root).unwrap();
         self.foreign = [false; LOCKS];
-        self.on_told();
+        self.on_root();
     }
 
-    /// The server answers with its root.
+    /// Answers the root request.
     fn answer(&mut self) {
         if core::mem::take(&mut self.asked) {
             self.bench.reader.answer_root(&self.bench.root()).unwrap();
-            self.on_told();
+            self.on_root();
         }
     }
 
@@ -428,7 +428,7 @@ impl Mount {
             false => self.bench.reader.search(range),
         };
         if begun.is_ok() {
-            self.search = Some((range, std::vec![self.told.clone()]));
+            self.search = Some((range, std::vec![self.root_items.clone()]));
             self.totals.searches += 1;
         }
     }
@@ -452,7 +452,7 @@ impl Mount {
     fn on_scanned(&mut self, result: Result<(), Error>) {
         let (range, models) = self.search.take().expect("a scan was begun");
         let Err(error) = result else {
-            let found = self.bench.reader.scanned().expect("it was told of");
+            let found = self.bench.reader.scanned().expect("the scan has succeeded");
             let (from, to) = (stored(range.first), *found.last());
             assert!(from <= to && to <= stored(range.last));
             let is = |model: &Model| model.range(from..=to).map(|item| item.0).eq(found.keys());
@@ -466,16 +466,16 @@ impl Mount {
         self.totals.io_failures += 1;
     }
 
-    /// Nothing new happens any more: every question must be answered before long.
+    /// Stops new activity; every task must then complete in bounded time.
     fn answer_all(&mut self) {
         for round in 0.. {
-            assert!(round < 100_000, "questions are not answered: {}", self.tasks.len());
+            assert!(round < 100_000, "tasks are stuck: {}", self.tasks.len());
             if self.tasks.is_empty() && self.search.is_none() {
                 break;
             }
             if round % 500 == 0 {
                 self.make_story_durable();
-                self.tell();
+                self.grant_all();
             }
             self.run_one();
             self.step();
@@ -486,7 +486,7 @@ impl Mount {
     }
 }
 
-fn tell(seed: u64, totals: &mut Totals) {
+fn run_seed(seed: u64, totals: &mut Totals) {
     let mut mount = Mount::new(seed);
     for _ in 0..1500 {
         mount.act();
@@ -521,10 +521,10 @@ fn tell(seed: u64, totals: &mut Totals) {
 }
 
 #[test]
-fn every_answer_is_that_of_the_newest_root() {
+fn every_lookup_matches_the_newest_root() {
     let mut totals = Totals::default();
     for seed in 0..40 {
-        tell(seed, &mut totals);
+        run_seed(seed, &mut totals);
     }
     std::println!("{totals:?}");
     let Totals { answers, changes, transactions, searches, scanned, merges, counters, .. } = totals;
