@@ -1,38 +1,37 @@
-//! File locks: what programs on all hosts hold of files by flock(2) and fcntl(2).
+//! Cluster-wide advisory file locks: flock(2) and fcntl(2).
 //!
-//! They are the programs' own, and not to be taken for [cluster locks](crate::lock), by which
-//! mounts keep their caches coherent. Nothing of them is on the device: mounts know what their
-//! programs hold, and the leader what has to be known by all.
+//! These locks belong to programs, and are separate from the [cluster locks](crate::lock) that keep
+//! the clients' caches coherent. They are never stored on the device. Each client knows the locks
+//! of its own programs, and the leader knows those of files that are not delegated.
 //!
-//! # Who decides
+//! # Delegation
 //!
-//! For each file either one mount decides alone, or the leader does:
+//! The locks of a file are managed either by the leader or, under a *delegation*, by one client:
 //!
 //! ```text
-//!               somebody asks, nobody else has any lock of the file
-//!   the leader ----------------------------------------------------> one mount, alone
-//!   decides    <---------------------------------------------------- decides, and asks nobody
-//!               another mount asks, or a program has to wait: it tells
-//!               the leader what its programs hold, and yields
+//!               a request arrives, and no other client has a lock on the file
+//!   managed by -----------------------------------------------------> delegated to one client,
+//!   the leader <----------------------------------------------------- which sends no messages
+//!               another client requests a lock, or a program must wait:
+//!               the client reports its locks and returns the delegation
 //! ```
 //!
-//! So a file that one host locks costs nothing after the first time; and whoever waits does so at
-//! the leader, who sees all that wait for each other.
+//! So a file that only one host locks costs no messages after the first. All waiting happens at the
+//! leader, which can therefore detect deadlocks.
 //!
 //! # Invariants
 //!
-//! * Of two programs' locks of one file whose ranges meet, both are shared; whichever hosts they
-//!   are on, and whatever happened to servers since.
-//! * A leader decides nothing before each mount on record has said what its programs hold and where
-//!   it decides alone, or was evicted.
-//! * What a mount's programs hold goes when the mount is evicted. By then its lease is over, and
-//!   all that they do with any file of it fails.
-//! * Locks end with the program or the descriptor that they belong to, whether the leader can be
-//!   reached or not.
-//! * Who waits is served before those who came later and hold nothing yet. Who waits for himself,
-//!   by way of others who wait, is told so.
+//! * If two owners hold overlapping locks on a file, both locks are shared, on any hosts and across
+//!   any leader changes.
+//! * A new leader grants nothing until every client on record has reported its locks and
+//!   delegations, or has been evicted.
+//! * A client's locks are released when it is evicted. By then its lease has expired, and all its
+//!   programs' file operations fail.
+//! * A lock ends with its process or open file, whether or not the leader is reachable.
+//! * A waiter is served before later waiters that hold no lock. A wait that would close a cycle
+//!   fails as a deadlock.
 //!
-//! `docs/internals/file-locks.md` says what follows for programs, and when something goes wrong.
+//! `docs/internals/file-locks.md` describes the consequences for programs, and the failure cases.
 
 pub mod client;
 pub mod server;
@@ -48,21 +47,21 @@ mod tests;
 
 use crate::format::{ClientId, Ino};
 
-/// Which locks of a file: those of flock(2) and those of fcntl(2) don't see each other.
+/// The lock namespace. flock(2) and fcntl(2) locks do not conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// Of flock(2): of whole files, each owned by an open file.
+    /// flock(2): whole-file locks, owned by an open file.
     Whole,
-    /// Of fcntl(2): of ranges, each owned by a process or an open file.
+    /// fcntl(2): byte-range locks, owned by a process or an open file.
     Ranges,
 }
 
-/// What a lock is of.
+/// The object of a lock: an inode and a lock namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct File {
     /// The inode.
     pub ino: Ino,
-    /// Which of its locks.
+    /// The lock namespace.
     pub family: Family,
 }
 
@@ -70,27 +69,27 @@ impl File {
     const MIN: File = File { ino: Ino(0), family: Family::Whole };
     const MAX: File = File { ino: Ino(u64::MAX), family: Family::Ranges };
 
-    /// Both sets of locks of an inode, in their order.
+    /// Both namespaces of an inode, in sort order.
     fn both(ino: Ino) -> [File; 2] {
         [Family::Whole, Family::Ranges].map(|family| File { ino, family })
     }
 }
 
-/// Who has a lock.
+/// The owner of a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
-    /// The mount; 0 where only one is meant.
+    /// The client; 0 within a client's own tables.
     pub client: ClientId,
-    /// Its name for a process or an open file.
+    /// The client's id for a process or an open file.
     pub id: u64,
 }
 
-/// What others may have at the same time.
+/// The lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Shared locks.
+    /// Compatible with other shared locks.
     Shared,
-    /// None.
+    /// Compatible with no other lock.
     Exclusive,
 }
 
@@ -104,50 +103,50 @@ impl Kind {
     }
 }
 
-/// Bytes of a file, from the first to the last.
+/// An inclusive byte range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// The first.
+    /// The first byte.
     pub first: u64,
-    /// The last.
+    /// The last byte.
     pub last: u64,
 }
 
 impl Span {
-    /// Every byte that a file may ever have.
+    /// All possible bytes of a file.
     pub const ALL: Span = Span { first: 0, last: u64::MAX };
 
-    /// Whether they have a byte in common.
+    /// Whether the ranges overlap.
     #[must_use]
     pub fn meets(self, other: Span) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// Whether they have a byte in common, or one begins where the other ends.
+    /// Whether the ranges overlap or are adjacent.
     fn touches(self, other: Span) -> bool {
         self.first <= other.last.saturating_add(1) && other.first <= self.last.saturating_add(1)
     }
 }
 
-/// A lock that somebody has or wants.
+/// A held or requested lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileLock {
-    /// Of what.
+    /// The file.
     pub file: File,
-    /// Whose.
+    /// The owner.
     pub owner: Owner,
-    /// What others may have beside it.
+    /// The mode.
     pub kind: Kind,
-    /// Of which bytes.
+    /// The byte range.
     pub span: Span,
-    /// The process that took it, as its host numbers them.
+    /// The pid of the locking process on its own host.
     pub pid: u32,
-    /// The open file that it was taken through, where that is known; else 0.
+    /// The open file through which it was taken; 0 if unknown.
     pub handle: u64,
 }
 
 impl FileLock {
-    /// Whether both can't be had at a time.
+    /// Whether the two locks conflict.
     #[must_use]
     pub fn excludes(&self, other: &FileLock) -> bool {
         self.file == other.file

@@ -1,28 +1,29 @@
-//! A mount's part of file locks: what its programs hold, request and release.
+//! The client side of file locks: the locks that local programs hold, request and release.
 //!
 //! ```text
-//!   begin -> new -- the mount decides alone ------------------------> over -> poll_answer
+//!   begin -> new -- the file is delegated to this client ------------> over -> poll_answer
 //!             |                                                        ^
 //!             +--> unsent --> sent --> parked (waits at the leader) ---+
 //!             ^                |
-//!             +----------------+ the mount decides alone after all, another leader has come,
+//!             +----------------+ the leader delegates the file, the leader changes,
 //!                                or a refusal is retried
 //! ```
 //!
 //! # Invariants
 //!
-//! * The leader knows each lock that programs hold here, or leaves its file to this mount. It may
-//!   take a lock for held that has been released, never the other way round.
-//! * An unlock takes effect here at once, whether or not the leader can be reached. A new leader
-//!   never hears of the lock.
-//! * Locks are granted only in [`step`](FileLockClient::step), whose caller has the lease.
-//! * There is room for whatever the leader grants: a request that might find none is refused before
-//!   it is sent. Releasing all of an owner's locks of a file always finds room.
-//! * A mount with more locks than a new leader is sure to have room for reports none of them. That
-//!   leader stays in recovery and grants nothing, so the locks still exclude other hosts.
-//! * A non-blocking flock is refused only when the leader has refused it twice, [`DOUBT`] apart.
-//!   Linux tells a mount that an open file is gone after close(2) has returned, so the release of
-//!   the conflicting lock may still be in flight.
+//! * The leader knows every lock held here, or has delegated its file to this client. It may
+//!   consider a released lock still held, but never the reverse.
+//! * An unlock takes effect here at once, whether or not the leader is reachable. The lock is never
+//!   reported to a new leader.
+//! * Locks are granted only in [`step`](FileLockClient::step), whose caller holds the lease.
+//! * Every grant fits in the table: a request that might not fit is refused before it is sent.
+//!   Releasing all of an owner's locks on a file always fits.
+//! * A client with more locks than a new leader is guaranteed to have room for reports none of
+//!   them. That leader stays in recovery and grants nothing, so the locks still exclude other
+//!   hosts.
+//! * A non-blocking flock fails only after the leader has refused it twice, [`DOUBT`] apart. Linux
+//!   sends the release of an open file after close(2) has returned, so the release of the
+//!   conflicting lock may still be in flight.
 
 use super::message::{Ask, Message, Tell};
 use super::table::MountTable;
@@ -41,25 +42,25 @@ use requests::{Next, Request, Requests, Stage};
 
 mod requests;
 
-/// How long the end of another host's open file is given to reach the leader.
+/// The delay before a refused flock is retried, to let another host's release reach the leader.
 pub const DOUBT: Duration = Duration::from_millis(25);
 
-/// The owner's name for a request, until it is answered.
+/// The caller's id for a request, valid until it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AskId(pub u64);
 
-/// What a close(2) waits for: that the leader hears what was given up of a file until then.
+/// A barrier for close(2): the leader has acknowledged all earlier unlocks of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Closing {
     ino: Ino,
-    /// The last request before it.
+    /// The number of the last request before the close.
     number: u64,
 }
 
 /// Messages for the leader.
 pub type Batch = Vec<Message<Ask>, FILE_LOCKS_MAX>;
 
-/// What the programs of a mount may have at a time.
+/// The quotas of a client's programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quotas {
     /// Locks that are held or requested.
@@ -68,19 +69,19 @@ pub struct Quotas {
     pub waiters: Quota,
 }
 
-/// The sizes of a mount's tables.
+/// The sizes of a client's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Under a leader with [`Tables::Large`].
     pub large: Quotas,
     /// Under any other leader. Not above `large`.
     pub small: Quotas,
-    /// Files about which it decides alone.
+    /// Maximum number of delegations to keep.
     pub files: u32,
 }
 
 impl Limits {
-    /// What fits into a leader with small tables, whichever leader there is.
+    /// Limits that fit any leader, including one with small tables.
     pub const SMALL: Limits = {
         let small = Quotas { locks: Quota { total: 2560 }, waiters: Quota { total: 1024 } };
         Limits { large: small, small, files: 512 }
@@ -104,122 +105,124 @@ pub enum Tables {
     Large,
 }
 
-/// Requests admitted beyond the limit of locks: unlocks, and refusals that are not delivered yet.
+/// Requests admitted beyond the lock limit: unlocks, and refusals that are not delivered yet.
 const SPARE: u32 = 64;
 
-/// The mount chooses the file to yield among this many that it has had longest.
-const YIELD_CANDIDATES: usize = 8;
+/// The delegation to return is chosen among this many oldest ones.
+const RETURN_CANDIDATES: usize = 8;
 
-/// There is no place for the request. Answers that are taken make some.
+/// The request table is full. Polling answers frees entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoPlace;
 
-/// What no leader says that keeps to the protocol.
+/// A protocol violation by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Violation;
 
-/// What a program wants.
+/// The command of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Want {
-    /// A lock, at once or not at all.
+    /// Lock without blocking.
     Try,
-    /// A lock, whenever it can have it.
+    /// Lock, blocking until it is granted.
     Wait,
-    /// To know what is in the way of one.
+    /// Find a conflicting lock.
     Test,
-    /// To give one up.
+    /// Unlock.
     Give,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// As was wanted.
+    /// Success.
     Done,
-    /// Somebody has what is in its way.
+    /// A conflicting lock is held.
     Refused,
-    /// Of a test: nothing is in the way.
+    /// A test found no conflict.
     Free,
-    /// Of a test: this lock is.
+    /// A test found this conflicting lock.
     Held(FileLock),
-    /// There is no room for more locks.
+    /// A lock table or quota is full.
     NoLocks,
-    /// Who asks would wait for himself.
+    /// Waiting would deadlock.
     Deadlock,
-    /// A signal came first.
+    /// A signal interrupted the call.
     Interrupted,
-    /// What its owner had may be lost, or shared with others: the mount was evicted, or a leader
-    /// has gone without an answer.
+    /// The owner's locks may be lost or downgraded: the client was evicted, or the leader failed
+    /// before it answered.
     Lost,
 }
 
-/// A file about which the mount decides alone.
+/// A file delegated to this client.
 #[derive(Debug, Clone, Copy)]
-struct Alone {
+struct Delegation {
     file: File,
-    /// The number of the latest request when the mount got it.
+    /// The latest request number when the delegation was granted.
     since: u64,
-    is_yielding: bool,
+    is_returning: bool,
     is_reported: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum AloneKey {
+enum DelegationKey {
     File(File),
-    /// Whether it is being yielded, and since when the mount has it.
+    /// Whether it is being returned, and when it was granted.
     Age(bool, u64),
     Unreported,
 }
 
-impl Record for Alone {
-    type Key = AloneKey;
+impl Record for Delegation {
+    type Key = DelegationKey;
 
-    fn index_of(key: &AloneKey) -> usize {
+    fn index_of(key: &DelegationKey) -> usize {
         match key {
-            AloneKey::File(_) => 0,
-            AloneKey::Age(..) => 1,
-            AloneKey::Unreported => 2,
+            DelegationKey::File(_) => 0,
+            DelegationKey::Age(..) => 1,
+            DelegationKey::Unreported => 2,
         }
     }
 
-    fn key(&self, index: usize) -> Option<AloneKey> {
+    fn key(&self, index: usize) -> Option<DelegationKey> {
         match index {
-            0 => Some(AloneKey::File(self.file)),
-            1 => Some(AloneKey::Age(self.is_yielding, self.since)),
-            _ => (!self.is_reported).then_some(AloneKey::Unreported),
+            0 => Some(DelegationKey::File(self.file)),
+            1 => Some(DelegationKey::Age(self.is_returning, self.since)),
+            _ => (!self.is_reported).then_some(DelegationKey::Unreported),
         }
     }
 }
 
-const KEPT: RangeInclusive<AloneKey> = AloneKey::Age(false, 0)..=AloneKey::Age(false, u64::MAX);
-const YIELDING: RangeInclusive<AloneKey> = AloneKey::Age(true, 0)..=AloneKey::Age(true, u64::MAX);
+const KEPT: RangeInclusive<DelegationKey> =
+    DelegationKey::Age(false, 0)..=DelegationKey::Age(false, u64::MAX);
+const RETURNING: RangeInclusive<DelegationKey> =
+    DelegationKey::Age(true, 0)..=DelegationKey::Age(true, u64::MAX);
 
-/// The state of the conversation with the leader.
+/// The state of the session with the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leader {
-    /// None has welcomed the mount yet.
+    /// No leader has accepted the client yet.
     None,
-    /// It does not support file locks: the mount decides, for the programs of its host.
-    Old,
-    /// It may have no room for the mount's locks, and has been told nothing.
+    /// The leader does not support file locks, so the client manages them for its own host only.
+    Unsupported,
+    /// The leader may have no room for the client's locks, so none have been reported.
     TooSmall,
-    /// The mount is reporting its locks.
-    Hears,
-    /// It knows them.
-    Knows,
+    /// The client is reporting its locks.
+    Reporting,
+    /// The report is complete.
+    Reported,
 }
 
-/// The file locks of a mount.
+/// The file locks of a client.
 pub struct FileLockClient<'m> {
     limits: Limits,
-    /// The quotas under the present leader.
+    /// The quotas under the current leader.
     quotas: Quotas,
     leader: Leader,
-    /// The leader had no room for the last file that was yielded. Until a program asks again, no
-    /// file with locks is yielded just to make room.
+    /// The leader had no room for the locks of the last delegation returned. Until the next
+    /// request, no delegation with locks is returned just to make room.
     is_leader_full: bool,
     held: MountTable<'m>,
-    alone: Indexed<'m, Alone, 3>,
+    delegations: Indexed<'m, Delegation, 3>,
     requests: Requests<'m>,
     reached: LimitLog,
 }
@@ -233,16 +236,16 @@ impl<'m> FileLockClient<'m> {
             quotas: limits.small,
             leader: Leader::None,
             is_leader_full: false,
-            // Each admitted request may add a lock and cut another in two.
+            // Each admitted request may add a lock and split another.
             held: MountTable::carve(arena, 3 * locks)?,
-            alone: Indexed::carve(arena, limits.files + 2 * FILE_LOCKS_MAX as u32)?,
-            // Beside those that `has_place` admits, each held lock may turn into an unlock.
+            delegations: Indexed::carve(arena, limits.files + 2 * FILE_LOCKS_MAX as u32)?,
+            // Beyond the admitted requests, each held lock may become an unlock request.
             requests: Requests::carve(arena, locks + SPARE + 3 * locks)?,
             reached: LimitLog::default(),
         })
     }
 
-    /// Takes a request of a program. It counts against the quotas of `user`.
+    /// Submits a program's request. It counts against the quotas of `user`.
     pub fn begin(
         &mut self,
         id: AskId,
@@ -251,7 +254,7 @@ impl<'m> FileLockClient<'m> {
         lock: &FileLock,
     ) -> Result<(), NoPlace> {
         let lock = FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock };
-        if !self.has_place() {
+        if !self.has_request_slot() {
             let max = self.quotas.locks.total;
             self.reached.note(LimitReached { limit: Limit::FileLocks, user: None, max });
             return Err(NoPlace);
@@ -264,13 +267,13 @@ impl<'m> FileLockClient<'m> {
             }
         };
         if (want, stage) == (Want::Give, Stage::New) {
-            self.give(&lock);
+            self.unlock(&lock);
         }
         self.requests.push(Some(id), user, want, lock, stage);
         Ok(())
     }
 
-    fn has_place(&self) -> bool {
+    fn has_request_slot(&self) -> bool {
         self.requests.len() < self.limits.large.locks.total + SPARE
     }
 
@@ -280,7 +283,7 @@ impl<'m> FileLockClient<'m> {
             Want::Try => (true, false),
             Want::Wait => (true, true),
             Want::Test => (false, true),
-            Want::Give => (self.cuts(lock), false),
+            Want::Give => (self.splits(lock), false),
         };
         let (Quotas { locks, waiters }, requests) = (self.quotas, &self.requests);
         if adds_lock {
@@ -294,26 +297,26 @@ impl<'m> FileLockClient<'m> {
         Ok(())
     }
 
-    /// Whether unlocking these bytes would cut a lock in two.
-    fn cuts(&self, lock: &FileLock) -> bool {
+    /// Whether unlocking these bytes would split a lock.
+    fn splits(&self, lock: &FileLock) -> bool {
         let held = self.held.owned(lock.file, lock.owner, lock.span).next();
         held.is_some_and(|it| it.span.first < lock.span.first && it.span.last > lock.span.last)
     }
 
-    fn give(&mut self, lock: &FileLock) {
-        let given = self.held.give(lock);
-        assert!(given.is_ok(), "there is room for what is cut in two");
+    fn unlock(&mut self, lock: &FileLock) {
+        let unlocked = self.held.give(lock);
+        assert!(unlocked.is_ok(), "admission leaves room for a split");
         self.wake_local_waiters(lock.file);
     }
 
-    /// Without a leader to wait at, blocked requests are tried again after each change of a file.
+    /// Under a leader without file locks, blocked requests are retried after each change to a file.
     fn wake_local_waiters(&mut self, file: File) {
-        if self.leader == Leader::Old {
+        if self.leader == Leader::Unsupported {
             self.reconsider(file);
         }
     }
 
-    /// Has the next step look at the unsent requests for a file again.
+    /// Makes the next step reconsider the unsent requests for a file.
     fn reconsider(&mut self, file: File) {
         self.requests.update_file(file, |request| {
             if request.stage == Stage::Unsent {
@@ -322,41 +325,41 @@ impl<'m> FileLockClient<'m> {
         });
     }
 
-    /// A process has closed some descriptor of a file: its locks of ranges of it are gone.
+    /// Releases a process's fcntl locks on a file, because it has closed a descriptor of the file.
     pub fn close(&mut self, ino: Ino, owner: u64) {
         let owner = Owner { client: ClientId(0), id: owner };
         self.end(File { ino, family: Family::Ranges }, owner);
     }
 
-    /// What a [`close`](Self::close) that has just happened has to wait for. Nothing, where the
-    /// mount decides alone.
+    /// The barrier that a [`close`](Self::close) just made must wait for. There is none for a
+    /// delegated file.
     #[must_use]
     pub fn closing(&self, ino: Ino) -> Option<Closing> {
         let closing = Closing { ino, number: self.requests.last_number() };
-        (!self.is_heard(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
+        (!self.is_acknowledged(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
     }
 
-    /// Whether it waits no longer: the leader has heard, or can't be reached.
+    /// Whether the close may return: the leader has acknowledged the unlocks, or is unreachable.
     #[must_use]
     pub fn has_closed(&self, closing: Closing, is_up: bool) -> bool {
-        self.is_heard(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
+        self.is_acknowledged(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
     }
 
-    fn is_heard(&self, Closing { ino, number }: Closing) -> bool {
+    fn is_acknowledged(&self, Closing { ino, number }: Closing) -> bool {
         !self.requests.has_unlock(ino, number)
     }
 
-    /// An open file is gone, and with it the locks that were taken through it.
+    /// Releases the locks taken through an open file that has been closed.
     ///
-    /// The kernel may report that long after the owner has closed the file. Locks that the owner
-    /// has taken through another open file since then stay.
+    /// The kernel may report that long after the close. Locks that the owner has since taken
+    /// through another open file are kept.
     pub fn release(&mut self, ino: Ino, handle: u64) {
         if is_active(Mutant::FileLockOutlivesOwner) {
             return;
         }
         let is_later =
             |other: &FileLock| other.handle != handle && !is_active(Mutant::ReleaseEndsLaterLocks);
-        // The last owner that was found to have later locks, to spare a search for each of its own.
+        // The last owner found to have later locks; saves a search for each of its locks.
         let mut keeper = None;
         while let Some(lock) = self.held.first_of_handle(ino, handle) {
             let FileLock { file, owner, span, .. } = lock;
@@ -368,13 +371,13 @@ impl<'m> FileLockClient<'m> {
             if let Some(heir) = heir {
                 // The leader may have merged the two by now.
                 let lock = FileLock { handle: heir.lock.handle, ..lock };
-                assert!(self.held.take(&lock, heir.user).is_ok(), "it takes its own place");
+                assert!(self.held.take(&lock, heir.user).is_ok(), "it replaces itself");
             } else if keeper == Some((file, owner))
                 || wanted().next().is_some()
                 || self.held.owned(file, owner, Span::ALL).any(is_later)
             {
                 keeper = Some((file, owner));
-                self.give_unasked(&lock);
+                self.unlock_detached(&lock);
             } else {
                 self.end(file, owner);
             }
@@ -384,26 +387,26 @@ impl<'m> FileLockClient<'m> {
     /// Releases all locks of an owner on a file.
     fn end(&mut self, file: File, owner: Owner) {
         if self.held.has(file, owner, Span::ALL) {
-            self.give_unasked(&FileLock { file, owner, span: Span::ALL, ..FileLock::NONE });
+            self.unlock_detached(&FileLock { file, owner, span: Span::ALL, ..FileLock::NONE });
         }
     }
 
-    /// Releases whole locks, at least one, for a program that expects no answer.
-    fn give_unasked(&mut self, lock: &FileLock) {
-        self.give(lock);
-        if !self.decides(lock.file) {
+    /// Releases one or more complete locks, without a call that waits for the answer.
+    fn unlock_detached(&mut self, lock: &FileLock) {
+        self.unlock(lock);
+        if !self.is_delegated(lock.file) {
             self.requests.push(None, 0, Want::Give, *lock, Stage::New);
         }
     }
 
-    /// A signal has interrupted a call. Its answer comes soon; without a connection to the leader,
-    /// or after a second signal, at once.
+    /// Handles a signal that interrupts a call. The answer follows soon, or at once if the leader
+    /// is unreachable or this is the second signal.
     pub fn cancel(&mut self, id: AskId, is_up: bool) {
         let Some(slot) = self.requests.of_call(id) else { return };
         let Request { want, stage, is_cancelled, .. } = self.requests[slot];
         self.requests.update(slot, |request| request.is_cancelled = true);
         match stage {
-            _ if !is_up || is_cancelled => self.excuse(slot),
+            _ if !is_up || is_cancelled => self.answer_interrupted(slot),
             Stage::New | Stage::Unsent if want != Want::Give => {
                 self.requests.end(slot, Outcome::Interrupted);
             }
@@ -417,23 +420,23 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    /// Answers a call now, whatever becomes of its request.
-    fn excuse(&mut self, slot: u32) {
-        self.weaken(slot);
+    /// Answers a call as interrupted now, regardless of its request's outcome.
+    fn answer_interrupted(&mut self, slot: u32) {
+        self.assume_downgraded(slot);
         let Request { id, user, want, lock, stage, .. } = self.requests[slot];
         let over = self.requests[slot].ends(Outcome::Interrupted);
         if !stage.is_at_leader() && want != Want::Give || matches!(stage, Stage::Over(_)) {
             self.requests.set_stage(slot, over);
-        } else if id.is_some() && self.has_place() {
-            // The request itself stays: the leader has yet to hear of it, or to answer it.
+        } else if id.is_some() && self.has_request_slot() {
+            // Keep the request itself: it has yet to be sent or answered.
             self.requests.update(slot, |request| request.id = None);
             self.requests.push(id, user, want, lock, over);
         }
     }
 
-    /// The outcome of a request will stay unknown. If it was a downgrade, other owners may share
-    /// the bytes by now.
-    fn weaken(&mut self, slot: u32) {
+    /// Handles a request whose outcome will stay unknown. A downgrade is applied locally, because
+    /// other owners may already share the bytes.
+    fn assume_downgraded(&mut self, slot: u32) {
         let Request { user, want, lock, stage, .. } = self.requests[slot];
         let is_downgrade = matches!(want, Want::Try | Want::Wait) && lock.kind == Kind::Shared;
         let mut rest = (stage.is_at_leader() && is_downgrade).then_some(lock.span);
@@ -443,51 +446,54 @@ impl<'m> FileLockClient<'m> {
             let Some(held) = held else { return };
             let (first, last) = (held.span.first.max(span.first), held.span.last.min(span.last));
             let taken = self.held.take(&FileLock { span: Span { first, last }, ..lock }, user);
-            assert!(taken.is_ok(), "there is room for what was asked for");
+            assert!(taken.is_ok(), "admission leaves room for the lock");
             self.requests.update(slot, |request| request.is_weakened = true);
             rest = (last < span.last).then(|| Span { first: last + 1, ..span });
         }
     }
 
-    /// The connection to the leader has ended: interrupted calls wait no longer.
+    /// Handles the loss of the connection to the leader: interrupted calls are answered now.
     pub fn disconnected(&mut self) {
         let mut from = 0;
         while let Some(slot) = self.requests.oldest_cancelled(from) {
             from = self.requests[slot].number + 1;
-            self.excuse(slot);
+            self.answer_interrupted(slot);
         }
     }
 
-    /// Another leader has welcomed the mount.
+    /// Starts a session with a new leader.
     pub fn handle_leader(&mut self, tables: Tables) {
         (self.leader, self.quotas) = match tables {
-            Tables::None => (Leader::Old, self.limits.small),
-            Tables::Small => (Leader::Hears, self.limits.small),
-            Tables::Large => (Leader::Hears, self.limits.large),
+            Tables::None => (Leader::Unsupported, self.limits.small),
+            Tables::Small => (Leader::Reporting, self.limits.small),
+            Tables::Large => (Leader::Reporting, self.limits.large),
         };
         self.is_leader_full = false;
         let mut from = 0;
         while let Some(slot) = self.requests.next_slot(from) {
             from = slot + 1;
-            self.weaken(slot);
+            self.assume_downgraded(slot);
             self.requests.update(slot, |request| {
                 (request.lets_go, request.is_crowded) = (false, false);
                 request.stage = match (request.stage, request.want) {
                     (Stage::Over(outcome), _) => Stage::Over(outcome),
-                    // The report leaves the lock out.
+                    // The report will omit the lock.
                     (_, Want::Give) => Stage::Over(Outcome::Done),
                     _ if request.is_cancelled => request.ends(Outcome::Interrupted),
                     _ => Stage::New,
                 };
             });
         }
-        for slot in 0..self.alone.slots_end() {
-            if self.alone.get(slot).is_some() {
-                self.alone.update(slot, |it| (it.is_yielding, it.is_reported) = (false, false));
+        for slot in 0..self.delegations.slots_end() {
+            if self.delegations.get(slot).is_some() {
+                self.delegations
+                    .update(slot, |it| (it.is_returning, it.is_reported) = (false, false));
             }
         }
-        let (alone, reports) = (&self.alone, !is_active(Mutant::FileLocksUnreported));
-        self.held.report_those(|lock| reports && alone.find(AloneKey::File(lock.file)).is_none());
+        let (delegations, reports) = (&self.delegations, !is_active(Mutant::FileLocksUnreported));
+        self.held.report_those(|lock| {
+            reports && delegations.find(DelegationKey::File(lock.file)).is_none()
+        });
         if tables == Tables::Small && !self.fits_leader() {
             self.leader = Leader::TooSmall;
             self.note_too_small();
@@ -513,10 +519,10 @@ impl<'m> FileLockClient<'m> {
         self.reached.poll()
     }
 
-    /// The mount has been evicted: all locks are lost.
+    /// Handles the client's eviction: all locks are lost.
     pub fn lose(&mut self) {
         self.held.clear();
-        self.alone.clear();
+        self.delegations.clear();
         let outcome =
             if is_active(Mutant::FileLockLostQuietly) { Outcome::Done } else { Outcome::Lost };
         let mut from = 0;
@@ -529,24 +535,24 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    fn alone_at(&self, file: File) -> Option<u32> {
-        self.alone.find(AloneKey::File(file))
+    fn delegation_of(&self, file: File) -> Option<u32> {
+        self.delegations.find(DelegationKey::File(file))
     }
 
-    /// Whether the mount decides about a file alone, and is not yielding it.
-    fn decides(&self, file: File) -> bool {
-        self.alone_at(file).is_some_and(|slot| !self.alone[slot].is_yielding)
+    /// Whether the client has a delegation for the file and is not returning it.
+    fn is_delegated(&self, file: File) -> bool {
+        self.delegation_of(file).is_some_and(|slot| !self.delegations[slot].is_returning)
     }
 
     /// Whether there is nothing to decide, to send or to answer.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.requests.len() == 0
-            && !matches!(self.leader, Leader::TooSmall | Leader::Hears)
-            && self.alone.first(YIELDING).is_none()
+            && !matches!(self.leader, Leader::TooSmall | Leader::Reporting)
+            && self.delegations.first(RETURNING).is_none()
     }
 
-    /// Sends doubted requests again when their time has come.
+    /// Resends refused flock requests whose retry delay has passed.
     pub fn handle_time(&mut self, now: Instant) {
         while let Some((slot, due)) = self.requests.next_retry() {
             match due {
@@ -563,13 +569,13 @@ impl<'m> FileLockClient<'m> {
         self.requests.next_retry().and_then(|(_, due)| due)
     }
 
-    /// Decides what the mount can decide alone: everything, under a leader without file locks. To
-    /// be called under the lease only.
+    /// Resolves the requests for delegated files, or all requests under a leader without file
+    /// locks. Call it only under a valid lease.
     pub fn step(&mut self) {
         while let Some(slot) = self.requests.oldest_new() {
             let Request { want, lock, .. } = self.requests[slot];
-            let is_alone = self.leader == Leader::Old || self.decides(lock.file);
-            let outcome = match if is_alone { self.decide(slot) } else { None } {
+            let is_local = self.leader == Leader::Unsupported || self.is_delegated(lock.file);
+            let outcome = match if is_local { self.decide(slot) } else { None } {
                 None if self.leader == Leader::TooSmall && want == Want::Give => {
                     Some(Outcome::Done)
                 }
@@ -586,12 +592,12 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    /// The outcome of a request for a file that the mount decides about, unless it has to wait.
+    /// The outcome of a request for a locally managed file, or `None` if it must wait.
     fn decide(&mut self, slot: u32) -> Option<Outcome> {
         let Request { user, want, lock, is_crowded, .. } = self.requests[slot];
         Some(match (want, self.held.obstacle(&lock).copied()) {
             (Want::Give, _) => {
-                self.give(&lock);
+                self.unlock(&lock);
                 Outcome::Done
             }
             (Want::Test, None) => Outcome::Free,
@@ -608,37 +614,39 @@ impl<'m> FileLockClient<'m> {
             (Want::Wait, Some(_)) => {
                 let is_whole = lock.file.family == Family::Whole;
                 if is_whole && self.held.has(lock.file, lock.owner, lock.span) {
-                    self.give(&lock);
+                    self.unlock(&lock);
                 }
-                if !matches!(self.leader, Leader::Old | Leader::TooSmall) {
-                    self.begin_yield(lock.file);
+                if !matches!(self.leader, Leader::Unsupported | Leader::TooSmall) {
+                    self.begin_return(lock.file);
                 }
                 return None;
             }
         })
     }
 
-    fn begin_yield(&mut self, file: File) {
-        if let Some(slot) = self.alone_at(file).filter(|slot| !self.alone[*slot].is_yielding) {
-            self.alone.update(slot, |alone| alone.is_yielding = true);
+    fn begin_return(&mut self, file: File) {
+        if let Some(slot) =
+            self.delegation_of(file).filter(|slot| !self.delegations[*slot].is_returning)
+        {
+            self.delegations.update(slot, |it| it.is_returning = true);
             self.held.report_file(file);
         }
     }
 
-    /// The next messages for the leader. To be called only when the last batch is answered.
+    /// The next messages for the leader. Call it only after the last batch has been answered.
     pub fn poll_batch(&mut self) -> Batch {
         let mut batch = Batch::new();
         if self.leader == Leader::TooSmall && self.fits_leader() {
-            self.leader = Leader::Hears;
+            self.leader = Leader::Reporting;
         }
-        if self.leader == Leader::Hears {
+        if self.leader == Leader::Reporting {
             self.report(&mut batch);
         }
-        if self.leader != Leader::Knows {
+        if self.leader != Leader::Reported {
             return batch;
         }
         self.make_room();
-        self.say_yields(&mut batch);
+        self.send_returns(&mut batch);
         let mut from = 0;
         // One request may need two messages.
         while batch.capacity() - batch.len() >= 2
@@ -648,55 +656,55 @@ impl<'m> FileLockClient<'m> {
             from = number + 1;
             if stage == Stage::Parked {
                 self.requests.set_stage(slot, Stage::Cancelling);
-                say(&mut batch, Ask::Cancel, number, &lock);
-            } else if self.alone_at(lock.file).is_none() {
+                push_message(&mut batch, Ask::Cancel, number, &lock);
+            } else if self.delegation_of(lock.file).is_none() {
                 self.send(slot, &mut batch);
             }
         }
         batch
     }
 
-    /// Reports held locks, as many as fit.
+    /// Reports as many delegations and held locks as fit in the batch.
     fn report(&mut self, batch: &mut Batch) {
         while !batch.is_full() {
-            if let Some(slot) = self.alone.find(AloneKey::Unreported) {
-                self.alone.update(slot, |alone| alone.is_reported = true);
-                let file = self.alone[slot].file;
-                say(batch, Ask::Alone, 0, &FileLock { file, ..FileLock::NONE });
+            if let Some(slot) = self.delegations.find(DelegationKey::Unreported) {
+                self.delegations.update(slot, |it| it.is_reported = true);
+                let file = self.delegations[slot].file;
+                push_message(batch, Ask::Alone, 0, &FileLock { file, ..FileLock::NONE });
             } else if let Some(lock) = self.held.next_to_report(None) {
-                say(batch, Ask::Held, 0, &lock);
+                push_message(batch, Ask::Held, 0, &lock);
             } else {
-                self.leader = Leader::Knows;
-                say(batch, Ask::Reported, 0, &FileLock::NONE);
+                self.leader = Leader::Reported;
+                push_message(batch, Ask::Reported, 0, &FileLock::NONE);
                 return;
             }
         }
     }
 
-    /// Yields old files with few locks while the mount decides about too many.
+    /// Returns old delegations with few locks while the client has too many.
     fn make_room(&mut self) {
-        while self.alone.count(KEPT) > self.limits.files {
-            let files = || self.alone.range(KEPT).map(|slot| self.alone[slot].file);
+        while self.delegations.count(KEPT) > self.limits.files {
+            let files = || self.delegations.range(KEPT).map(|slot| self.delegations[slot].file);
             let file = match self.is_leader_full {
                 true => files().find(|file| self.held.count(*file) == 0),
-                false => files().take(YIELD_CANDIDATES).min_by_key(|file| self.held.count(*file)),
+                false => files().take(RETURN_CANDIDATES).min_by_key(|file| self.held.count(*file)),
             };
             let Some(file) = file else { return };
-            self.begin_yield(file);
+            self.begin_return(file);
         }
     }
 
-    fn say_yields(&mut self, batch: &mut Batch) {
+    fn send_returns(&mut self, batch: &mut Batch) {
         while !batch.is_full()
-            && let Some(slot) = self.alone.first(YIELDING)
+            && let Some(slot) = self.delegations.first(RETURNING)
         {
-            let file = self.alone[slot].file;
+            let file = self.delegations[slot].file;
             match self.held.next_to_report(Some(file)) {
                 Some(_) if is_active(Mutant::FileLocksLostInYield) => {}
-                Some(lock) => say(batch, Ask::Held, 0, &lock),
+                Some(lock) => push_message(batch, Ask::Held, 0, &lock),
                 None => {
-                    self.alone.remove(slot);
-                    say(batch, Ask::Yield, 0, &FileLock { file, ..FileLock::NONE });
+                    self.delegations.remove(slot);
+                    push_message(batch, Ask::Yield, 0, &FileLock { file, ..FileLock::NONE });
                 }
             }
         }
@@ -705,8 +713,8 @@ impl<'m> FileLockClient<'m> {
     fn send(&mut self, slot: u32, batch: &mut Batch) {
         let Request { number, want, lock, lets_go, .. } = self.requests[slot];
         let was_leader_full = core::mem::take(&mut self.is_leader_full);
-        // The leader may leave a file to the mount with each answer of the batch.
-        if want != Want::Give && self.alone.room() < FILE_LOCKS_MAX as u32 {
+        // Each answer to the batch may bring a delegation, so there must be room for them.
+        if want != Want::Give && self.delegations.room() < FILE_LOCKS_MAX as u32 {
             if was_leader_full {
                 self.note_leader_full();
                 self.requests.end(slot, Outcome::NoLocks);
@@ -719,42 +727,42 @@ impl<'m> FileLockClient<'m> {
             Want::Give => Ask::Give,
             Want::Wait if lock.file.family == Family::Ranges => Ask::Wait,
             Want::Wait if lets_go => {
-                self.give(&lock);
-                say(batch, Ask::Give, 0, &lock);
+                self.unlock(&lock);
+                push_message(batch, Ask::Give, 0, &lock);
                 Ask::Wait
             }
             Want::Wait if self.held.has(lock.file, lock.owner, Span::ALL) => Ask::Try,
             Want::Wait => Ask::Wait,
         };
         self.requests.set_stage(slot, Stage::Sent);
-        say(batch, what, number, &lock);
+        push_message(batch, what, number, &lock);
     }
 
-    /// Takes an answer or a message of the leader.
-    pub fn handle(&mut self, told: &Message<Tell>) -> Result<(), Violation> {
-        if told.what == Tell::Recall {
-            self.begin_yield(told.lock.file);
+    /// Handles an answer or a notification from the leader.
+    pub fn handle(&mut self, message: &Message<Tell>) -> Result<(), Violation> {
+        if message.what == Tell::Recall {
+            self.begin_return(message.lock.file);
             return Ok(());
         }
-        if told.request == 0 {
-            return match told.what {
-                Tell::Decide => self.on_crowded(told.lock.file),
+        if message.request == 0 {
+            return match message.what {
+                Tell::Decide => self.on_return_refused(message.lock.file),
                 _ => Ok(()),
             };
         }
-        let Some(slot) = self.requests.at_leader(told.request) else { return Ok(()) };
-        if self.requests[slot].id.is_none() && told.what == Tell::Granted {
-            return self.on_unwanted(slot);
+        let Some(slot) = self.requests.at_leader(message.request) else { return Ok(()) };
+        if self.requests[slot].id.is_none() && message.what == Tell::Granted {
+            return self.on_late_grant(slot);
         }
-        let stage = self.judge(slot, told)?;
+        let stage = self.next_stage(slot, message)?;
         self.requests.set_stage(slot, stage);
         Ok(())
     }
 
     /// The stage of a request after the leader's answer.
-    fn judge(&mut self, slot: u32, told: &Message<Tell>) -> Result<Stage, Violation> {
+    fn next_stage(&mut self, slot: u32, message: &Message<Tell>) -> Result<Stage, Violation> {
         let request @ Request { user, want, lock, stage, is_cancelled, .. } = self.requests[slot];
-        let outcome = match told.what {
+        let outcome = match message.what {
             Tell::Granted => {
                 // There was room for it when it was admitted.
                 self.held.take(&lock, user).map_err(|_| Violation)?;
@@ -769,7 +777,7 @@ impl<'m> FileLockClient<'m> {
                 self.requests.update(slot, |request| request.was_refused = true);
                 return Ok(Stage::Doubted(None));
             }
-            Tell::Refused if want == Want::Test => Outcome::Held(told.lock),
+            Tell::Refused if want == Want::Test => Outcome::Held(message.lock),
             Tell::Refused => Outcome::Refused,
             Tell::Done => {
                 // This also releases a grant that has arrived since the unlock was sent.
@@ -779,8 +787,8 @@ impl<'m> FileLockClient<'m> {
             Tell::Free => Outcome::Free,
             Tell::Waits => return Ok(Stage::Parked),
             Tell::Decide => {
-                if self.alone_at(lock.file).is_none() {
-                    self.put_alone(lock.file)?;
+                if self.delegation_of(lock.file).is_none() {
+                    self.add_delegation(lock.file)?;
                 }
                 if !is_cancelled {
                     return Ok(Stage::New);
@@ -797,40 +805,46 @@ impl<'m> FileLockClient<'m> {
         Ok(request.ends(outcome))
     }
 
-    fn put_alone(&mut self, file: File) -> Result<(), Violation> {
+    fn add_delegation(&mut self, file: File) -> Result<(), Violation> {
         let since = self.requests.last_number();
-        // `send` has left a place for each answer.
-        let put = self.alone.insert(Alone { file, since, is_yielding: false, is_reported: true });
+        // `send` has left room for a delegation per answer.
+        let put = self.delegations.insert(Delegation {
+            file,
+            since,
+            is_returning: false,
+            is_reported: true,
+        });
         self.reconsider(file);
         put.map(drop).ok_or(Violation)
     }
 
-    /// The leader had no room for a file's locks: the mount goes on deciding alone.
-    fn on_crowded(&mut self, file: File) -> Result<(), Violation> {
-        if self.alone_at(file).is_some() {
+    /// The leader had no room for a file's locks, so the client keeps the delegation.
+    fn on_return_refused(&mut self, file: File) -> Result<(), Violation> {
+        if self.delegation_of(file).is_some() {
             return Err(Violation);
         }
         self.is_leader_full = !is_active(Mutant::FullLeaderPestered);
         self.requests.update_file(file, |request| request.is_crowded = true);
-        self.put_alone(file)
+        self.add_delegation(file)
     }
 
-    /// A lock was granted to a call that has ended. It goes back, unless the owner holds some of
-    /// its bytes or has another request: then it stays until the owner closes the file.
-    fn on_unwanted(&mut self, slot: u32) -> Result<(), Violation> {
+    /// Handles a grant for a call that has already ended. The lock is released, unless the owner
+    /// holds some of its bytes or has another request; then it is kept until the owner closes the
+    /// file.
+    fn on_late_grant(&mut self, slot: u32) -> Result<(), Violation> {
         let Request { user, lock, number, .. } = self.requests[slot];
         let had = self.held.has(lock.file, lock.owner, lock.span);
         self.held.take(&lock, user).map_err(|_| Violation)?;
         if !had && self.requests.open_like(&lock).all(|other| other.number == number) {
             self.requests.update(slot, |it| (it.want, it.stage) = (Want::Give, Stage::New));
-            self.give(&lock);
+            self.unlock(&lock);
         } else {
             self.requests.set_stage(slot, Stage::Over(Outcome::Done));
         }
         Ok(())
     }
 
-    /// The next answer for a program; without the lease only one that does not rest on it.
+    /// The next answer for a program. Without a valid lease, only answers that do not depend on it.
     pub fn poll_answer(&mut self, has_lease: bool) -> Option<(AskId, Outcome)> {
         while self.requests.len() > 0 {
             let leased = || self.requests.oldest_for(Next::AnswerUnderLease, 0);
@@ -851,19 +865,19 @@ impl<'m> FileLockClient<'m> {
         self.held.len()
     }
 
-    /// What its programs hold.
+    /// The locks that local programs hold.
     pub fn held(&self) -> impl Iterator<Item = &FileLock> {
         self.held.all()
     }
 }
 
-fn say(batch: &mut Batch, what: Ask, request: u64, lock: &FileLock) {
+fn push_message(batch: &mut Batch, what: Ask, request: u64, lock: &FileLock) {
     let pushed = batch.push(Message { what, request, lock: *lock });
-    assert!(pushed.is_ok(), "room was looked for");
+    assert!(pushed.is_ok(), "the batch has room");
 }
 
 impl FileLock {
-    /// What stands where there is none.
+    /// A placeholder for messages that carry no lock.
     pub(super) const NONE: FileLock = FileLock {
         file: File { ino: Ino(0), family: Family::Ranges },
         owner: Owner { client: ClientId(0), id: 0 },

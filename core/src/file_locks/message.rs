@@ -1,43 +1,41 @@
-//! What a mount and the leader say to each other about file locks.
+//! File lock messages between a client and the leader.
 //!
 //! ```text
-//!   mount                                        leader
-//!     | -- Alone*, Held*, Reported ----------------> |   once in each term, before all else
+//!   client                                       leader
+//!     | -- Delegated*, Held*, Reported ------------> |   once per term, before all else
 //!     |                                              |
-//!     | -- Try, Wait, Test, Give ------------------> |
-//!     | <----------------- Granted, Refused, ... --- |   at once, or Waits,
-//!     | <----------------- Granted, Refused, ... --- |   and this when it is decided
-//!     | -- Cancel ---------------------------------> |   nobody waits any more
+//!     | -- Try, Wait, Test, Unlock ----------------> |
+//!     | <----------------- Granted, Refused, ... --- |   at once; or Queued,
+//!     | <----------------- Granted, Refused, ... --- |   and the result later
+//!     | -- Cancel ---------------------------------> |   the call was interrupted
 //!     |                                              |
-//!     | <----------------------------- Decide ------ |   instead: the mount decides alone
-//!     | <----------------------------- Recall ------ |   somebody else has asked
-//!     | -- Held*, Yield ---------------------------> |   unasked, too
+//!     | <--------------------------- Delegate ------ |   in place of a result
+//!     | <----------------------------- Recall ------ |   another client has made a request
+//!     | -- Held*, Return --------------------------> |   also without a recall
 //! ```
 //!
-//! Each is delivered once and in order, or its term is over. So what crosses on the way is told
-//! apart: a Recall that finds nothing to recall has met its Yield.
-//!
-//! What this module deliberately doesn't know: what follows from them.
+//! Within a term, each message is delivered once and in order. So messages that cross can be
+//! recognized: a Recall that finds no delegation has crossed its Return.
 
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::format::wire::message::FileLockRecord;
 use crate::format::{ClientId, Ino};
 
-macro_rules! words {
-    ($( $(#[$meta:meta])* $name:ident { $( $(#[$doc:meta])* $word:ident = $number:literal, )* } )*)
+macro_rules! message_types {
+    ($( $(#[$meta:meta])* $name:ident { $( $(#[$doc:meta])* $code:ident = $number:literal, )* } )*)
     => { $(
         $(#[$meta])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum $name { $( $(#[$doc])* $word = $number, )* }
+        pub enum $name { $( $(#[$doc])* $code = $number, )* }
 
-        impl Word for $name {
+        impl MessageType for $name {
             fn number(self) -> u8 {
                 self as u8
             }
 
             fn of(number: u8) -> Option<$name> {
                 match number {
-                    $( $number => Some($name::$word), )*
+                    $( $number => Some($name::$code), )*
                     _ => None,
                 }
             }
@@ -45,56 +43,56 @@ macro_rules! words {
     )* };
 }
 
-/// What a message is.
-pub trait Word: Copy {
-    /// Its number in a record.
+/// The type code of a message.
+pub trait MessageType: Copy {
+    /// Its number on the wire.
     fn number(self) -> u8;
-    /// What has this number.
+    /// The type with this number.
     fn of(number: u8) -> Option<Self>;
 }
 
-words! {
-    /// What a mount says.
+message_types! {
+    /// A message from a client to the leader.
     Ask {
-        /// Wants a lock now or not at all.
+        /// Requests a lock without blocking.
         Try = 1,
-        /// Wants a lock, and waits for it.
+        /// Requests a lock and waits for it.
         Wait = 2,
-        /// Asks what would be in the way of a lock.
+        /// Requests a lock that conflicts with this one, if any.
         Test = 3,
-        /// Has given a lock up.
+        /// Releases a lock.
         Give = 4,
-        /// Doesn't wait any more for the answer to an earlier request.
+        /// Cancels an earlier request.
         Cancel = 5,
-        /// A program has this lock.
+        /// Reports a held lock.
         Held = 6,
-        /// The mount has been deciding alone about the file.
+        /// Reports a delegation from an earlier leader.
         Alone = 7,
-        /// The mount doesn't decide about the file any more, and has said which locks it has of it.
+        /// Returns a delegation, after reporting the file's locks.
         Yield = 8,
-        /// The mount has said all that it has.
+        /// Ends the client's report.
         Reported = 9,
     }
 
-    /// What the leader says.
+    /// A message from the leader to a client.
     Tell {
-        /// It has taken note.
+        /// Acknowledges a message.
         Done = 1,
-        /// The lock is there.
+        /// The lock is granted.
         Granted = 2,
-        /// This lock is in the way; of a request that was cancelled, that nothing came of it.
+        /// This lock conflicts; or, for a cancelled request, it had no effect.
         Refused = 3,
-        /// Nothing is in the way.
+        /// No lock conflicts.
         Free = 4,
-        /// The answer follows.
+        /// The request waits, and its result follows.
         Waits = 5,
-        /// The mount decides about the file from now on, or still.
+        /// The file is delegated to the client, or stays so.
         Decide = 6,
-        /// There is no room for more locks.
+        /// The leader's table is full.
         Full = 7,
-        /// Who asks would wait for himself.
+        /// Waiting would deadlock.
         Deadlock = 8,
-        /// The mount is to yield the file.
+        /// The client must return the delegation.
         Recall = 9,
     }
 }
@@ -102,20 +100,20 @@ words! {
 /// A message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message<W> {
-    /// What is said.
+    /// The message type.
     pub what: W,
-    /// The mount's number for the request that this is about; 0 for none.
+    /// The client's number of the request; 0 for none.
     pub request: u64,
-    /// The lock it is about, or only its file.
+    /// The lock, or only its file.
     pub lock: FileLock,
 }
 
-/// A message that means nothing.
+/// A malformed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unknown;
 
-impl<W: Word> Message<W> {
-    /// As it travels.
+impl<W: MessageType> Message<W> {
+    /// Encodes the message.
     #[must_use]
     pub fn emit(&self) -> FileLockRecord {
         let FileLock { file, owner, kind, span, pid, handle: _ } = self.lock;
@@ -140,7 +138,7 @@ impl<W: Word> Message<W> {
         }
     }
 
-    /// What a record means.
+    /// Decodes and validates a record.
     pub fn parse(record: &FileLockRecord) -> Result<Message<W>, Unknown> {
         let family = match record.family {
             1 => Family::Whole,

@@ -1,4 +1,4 @@
-//! The table of held locks, in a mount and in the leader.
+//! The table of held locks, in a client and in the leader.
 //!
 //! # Invariants
 //!
@@ -13,7 +13,7 @@ use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
 use core::ops::RangeInclusive;
 
-/// There is no room for more locks.
+/// The table is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full;
 
@@ -22,7 +22,7 @@ struct Held {
     lock: FileLock,
     /// The user whose quota it counts against.
     user: u32,
-    /// The mount has yet to report it to the leader.
+    /// The client has yet to report it to the leader.
     is_unreported: bool,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Table<'m, const N: usize>(Indexed<'m, Held, N>);
 
 /// The leader's table.
 pub(super) type LeaderTable<'m> = Table<'m, 2>;
-/// A mount's table.
+/// A client's table.
 pub(super) type MountTable<'m> = Table<'m, 5>;
 
 fn of_files(first: File, last: File) -> RangeInclusive<Key> {
@@ -161,8 +161,8 @@ impl<'m, const N: usize> Table<'m, N> {
         self.0.first(Key::Owned(first, File::MIN, 0)..=Key::Owned(last, File::MAX, u64::MAX))
     }
 
-    /// Gives the lock's bytes to its owner, replacing what the owner held of them. The caller has
-    /// checked for conflicts.
+    /// Locks the bytes for the lock's owner, replacing the owner's existing locks on them. The
+    /// caller has checked for conflicts.
     pub(super) fn take(&mut self, lock: &FileLock, user: u32) -> Result<(), Full> {
         self.change(Held { lock: *lock, user, is_unreported: false }, Some(lock.kind))
     }
@@ -195,7 +195,7 @@ impl<'m, const N: usize> Table<'m, N> {
         if added > removed + self.0.room() {
             return Err(Full);
         }
-        // At most one lock sticks out on each side.
+        // At most one lock extends past each end.
         let (mut before, mut after) = (None, None);
         for _ in 0..removed {
             let slot = self.affected(lock, kind).next().expect("it was counted");
@@ -241,7 +241,7 @@ impl MountTable<'_> {
         self.0.count(Key::User(user)..=Key::User(user))
     }
 
-    /// A lock that was taken through an open file. Those of one owner come in a row.
+    /// A lock that was taken through an open file. One owner's locks are returned consecutively.
     pub(super) fn first_of_handle(&self, ino: Ino, handle: u64) -> Option<FileLock> {
         let keys = |file| Key::Handle(file, handle, 0)..=Key::Handle(file, handle, u64::MAX);
         let slot = File::both(ino).into_iter().find_map(|file| self.0.first(keys(file)))?;
@@ -293,7 +293,7 @@ mod tests {
 
     const BYTES: u64 = 12;
 
-    /// The last byte stands for the end of all files.
+    /// The model's last byte represents the maximum offset.
     fn span(first: u64, last: u64) -> Span {
         Span { first, last: if last == BYTES - 1 { u64::MAX } else { last } }
     }
@@ -314,7 +314,7 @@ mod tests {
         prop::collection::vec((lock, any::<bool>()), 0..60)
     }
 
-    /// What each owner has of each byte: the reference.
+    /// The model: the lock mode of each owner on each byte.
     type Bytes = BTreeMap<(File, Owner, u64), Kind>;
 
     fn bytes_of(table: &MountTable<'_>) -> Bytes {
@@ -322,13 +322,13 @@ mod tests {
         for lock in table.all() {
             for byte in lock.span.first..=lock.span.last.min(BYTES - 1) {
                 let before = bytes.insert((lock.file, lock.owner, byte), lock.kind);
-                assert_eq!(before, None, "an owner's locks of a file meet");
+                assert_eq!(before, None, "an owner's locks on a file overlap");
             }
         }
         bytes
     }
 
-    /// How many locks tell this.
+    /// The minimum number of locks that represent the model.
     fn runs(bytes: &Bytes) -> usize {
         let follows = |(file, owner, byte): &(File, Owner, u64), kind: &Kind| {
             *byte > 0 && bytes.get(&(*file, *owner, byte - 1)) == Some(kind)
@@ -337,10 +337,10 @@ mod tests {
     }
 
     proptest! {
-        /// The table is what it says byte by byte, told by as few locks as can be; what finds no
-        /// room changes nothing.
+        /// The table matches the per-byte model with the fewest possible locks, and a change that
+        /// does not fit has no effect.
         #[test]
-        fn a_table_is_what_each_owner_has_of_each_byte(steps in steps(), room in 4..40u32) {
+        fn table_matches_per_byte_model(steps in steps(), room in 4..40u32) {
             let mut table = carved(|arena| MountTable::carve(arena, room));
             let mut model = Bytes::new();
             for (lock, takes) in steps {

@@ -1,8 +1,8 @@
-//! Programs on several mounts that lock files, under leaders that come and go, against a reference.
+//! Randomized tests of file locks on several clients, with leader changes, against a model.
 //!
-//! The reference is what programs were told: two of them never have bytes that exclude each other.
-//! Messages take their time, mounts are evicted, leaders are succeeded by others; which of it
-//! happens next is drawn at random. In the end everybody goes home, and nothing is left.
+//! The model records the grants that programs have received; no two may conflict. Message delays,
+//! evictions and leader changes are scheduled at random. At the end all programs exit, and no lock
+//! or waiter may remain.
 
 extern crate std;
 
@@ -39,23 +39,23 @@ fn new_client(limits: &client::Limits) -> FileLockClient<'static> {
     carved(|arena| FileLockClient::carve(arena, limits))
 }
 
-/// Numbers that follow from a seed.
-struct Dice(u64);
+/// A seeded random number generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         (self.0 >> 33) % end
     }
 }
 
-/// What comes down from a leader.
+/// A message from the leader.
 enum Down {
     Answer(Vec<Message<Tell>>),
-    Tell(Message<Tell>),
+    Notify(Message<Tell>),
 }
 
-/// A call that a program is in.
+/// A program's call in progress.
 struct Call {
     id: u64,
     want: Want,
@@ -65,47 +65,48 @@ struct Call {
 struct Mount {
     id: ClientId,
     locks: FileLockClient<'static>,
-    /// The leader has welcomed it.
+    /// The client has a session with the leader.
     is_up: bool,
     owes_report: bool,
-    /// What is on its way up, or its answer on the way down.
-    asks: bool,
+    /// A batch or its answer is in flight.
+    has_batch: bool,
     up: VecDeque<Vec<Message<Ask>>>,
     down: VecDeque<Down>,
     calls: BTreeMap<u64, Call>,
 }
 
 struct World {
-    dice: Dice,
+    rng: Rng,
     now: Instant,
     leader: FileLockServer<'static>,
     mounts: Vec<Mount>,
-    /// What programs were told that they have: mount, owner, file and byte.
+    /// The granted locks, by client, owner, file and byte.
     has: BTreeMap<(ClientId, u64, File, u64), Kind>,
     ids: u64,
-    /// Some leaders know no file locks. What programs are told then holds on one host, if at all.
-    mixes: bool,
-    /// The present leader is one of them.
+    /// Some leaders do not support file locks. Grants then exclude at most programs on the same
+    /// host.
+    has_old_leaders: bool,
+    /// The current leader is one of those.
     is_old: bool,
 }
 
-/// Owners of the first half lock files as a whole, each one file.
-fn file_of(owner: u64, dice: &mut Dice) -> File {
+/// The first half of the owners use flock, each on one file.
+fn file_of(owner: u64, rng: &mut Rng) -> File {
     if owner < OWNERS / 2 {
         File { ino: Ino(1 + owner % FILES), family: Family::Whole }
     } else {
-        File { ino: Ino(1 + dice.below(FILES)), family: Family::Ranges }
+        File { ino: Ino(1 + rng.below(FILES)), family: Family::Ranges }
     }
 }
 
 impl World {
-    fn new(seed: u64, mixes: bool) -> World {
+    fn new(seed: u64, has_old_leaders: bool) -> World {
         let mount = |id| Mount {
             id: ClientId(id),
             locks: new_client(&CLIENT),
             is_up: false,
             owes_report: false,
-            asks: false,
+            has_batch: false,
             up: VecDeque::new(),
             down: VecDeque::new(),
             calls: BTreeMap::new(),
@@ -113,8 +114,17 @@ impl World {
         let mut leader = new_server(&SERVER);
         leader.recovered();
         let mounts = (1..=MOUNTS as u64).map(mount).collect();
-        let (dice, has) = (Dice(seed), BTreeMap::new());
-        World { dice, now: Instant::default(), leader, mounts, has, ids: 0, mixes, is_old: false }
+        let (rng, has) = (Rng(seed), BTreeMap::new());
+        World {
+            rng,
+            now: Instant::default(),
+            leader,
+            mounts,
+            has,
+            ids: 0,
+            has_old_leaders,
+            is_old: false,
+        }
     }
 
     fn forget(&mut self, client: ClientId, owner: u64, lock: &FileLock) {
@@ -124,21 +134,21 @@ impl World {
         });
     }
 
-    /// A program that is in no call begins one.
+    /// Starts a call for an idle program.
     fn call(&mut self, at: usize) {
-        let owner = self.dice.below(OWNERS);
+        let owner = self.rng.below(OWNERS);
         if self.mounts[at].calls.contains_key(&owner) {
             return;
         }
-        let file = file_of(owner, &mut self.dice);
-        let (a, b) = (self.dice.below(BYTES), self.dice.below(BYTES));
+        let file = file_of(owner, &mut self.rng);
+        let (a, b) = (self.rng.below(BYTES), self.rng.below(BYTES));
         let span = match file.family {
             Family::Whole => Span::ALL,
             Family::Ranges => Span { first: a.min(b), last: a.max(b) },
         };
         let want = [Want::Try, Want::Wait, Want::Wait, Want::Test, Want::Give, Want::Give];
-        let want = want[self.dice.below(6) as usize];
-        let kind = [Kind::Shared, Kind::Exclusive][self.dice.below(2) as usize];
+        let want = want[self.rng.below(6) as usize];
+        let kind = [Kind::Shared, Kind::Exclusive][self.rng.below(2) as usize];
         let of = Owner { client: ClientId(0), id: owner };
         let lock = FileLock { file, owner: of, kind, span, pid: 1, handle: 10 + owner };
         let client = self.mounts[at].id;
@@ -147,10 +157,10 @@ impl World {
             self.forget(client, owner, &lock);
         }
         if kind == Kind::Shared && want != Want::Test {
-            // From now on others may share what he had alone.
+            // After a downgrade is requested, other owners may share the bytes.
             for ((of, by, file, byte), has) in &mut self.has {
-                let is_his = (*of, *by, *file) == (client, owner, lock.file);
-                if is_his && (span.first..=span.last).contains(byte) {
+                let is_own = (*of, *by, *file) == (client, owner, lock.file);
+                if is_own && (span.first..=span.last).contains(byte) {
                     *has = Kind::Shared;
                 }
             }
@@ -161,7 +171,7 @@ impl World {
         mount.calls.insert(owner, Call { id: self.ids, want, lock });
     }
 
-    /// A program that is in no call ends.
+    /// Exits a program, if it is idle.
     fn end(&mut self, at: usize, owner: u64) {
         let client = self.mounts[at].id;
         if self.mounts[at].calls.contains_key(&owner) {
@@ -169,7 +179,7 @@ impl World {
         }
         self.has.retain(|(of, by, ..), _| (*of, *by) != (client, owner));
         for ino in (1..=FILES).map(Ino) {
-            // Half of them close a descriptor, the others are open files that are gone.
+            // Half of the owners are processes that close a descriptor; the others are open files.
             if owner.is_multiple_of(2) {
                 self.mounts[at].locks.close(ino, owner);
             }
@@ -178,16 +188,16 @@ impl World {
     }
 
     fn interrupt(&mut self, at: usize) {
-        let owner = self.dice.below(OWNERS);
+        let owner = self.rng.below(OWNERS);
         let mount = &mut self.mounts[at];
         if let Some(call) = mount.calls.get(&owner) {
             mount.locks.cancel(AskId(call.id), mount.is_up);
         }
     }
 
-    /// Another leader, whom nobody has greeted yet.
-    fn succeed(&mut self) {
-        self.is_old = self.mixes && !self.is_old;
+    /// Starts a new leader, with no client connected yet.
+    fn replace_leader(&mut self) {
+        self.is_old = self.has_old_leaders && !self.is_old;
         self.leader.reset();
         for mount in &mut self.mounts {
             (mount.is_up, mount.owes_report) = (false, true);
@@ -200,17 +210,17 @@ impl World {
     fn greet(&mut self, at: usize) {
         let mount = &mut self.mounts[at];
         if !mount.is_up {
-            (mount.is_up, mount.asks) = (true, false);
+            (mount.is_up, mount.has_batch) = (true, false);
             mount.locks.handle_leader(if self.is_old { Tables::None } else { Tables::Small });
         }
     }
 
-    /// A mount has lost its lease, and is evicted; another comes in its place.
+    /// Evicts a client whose lease has expired, and replaces it with a new one.
     fn evict(&mut self, at: usize) -> Result<(), String> {
         self.mounts[at].locks.lose();
         self.poll(at)?;
         if !self.mounts[at].calls.is_empty() {
-            return Err("a mount has gone, and somebody waits for it still".into());
+            return Err("a call still waits on an evicted client".into());
         }
         let client = self.mounts[at].id;
         self.has.retain(|(of, ..), _| *of != client);
@@ -232,15 +242,15 @@ impl World {
         }
     }
 
-    /// A mount works, and answers its programs.
+    /// Steps a client and delivers its answers.
     fn work(&mut self, at: usize) -> Result<(), String> {
         let mount = &mut self.mounts[at];
         mount.locks.handle_time(self.now);
         mount.locks.step();
-        if mount.is_up && !mount.asks {
+        if mount.is_up && !mount.has_batch {
             let batch = mount.locks.poll_batch();
             if !batch.is_empty() {
-                mount.asks = true;
+                mount.has_batch = true;
                 mount.up.push_back(batch.iter().copied().collect());
             }
         }
@@ -262,7 +272,12 @@ impl World {
             for ((of, by, file, byte), kind) in &self.has {
                 let excludes = *kind == Kind::Exclusive || lock.kind == Kind::Exclusive;
                 let other = (*of, *by) != (client, owner);
-                if other && !self.mixes && *file == lock.file && bytes.contains(byte) && excludes {
+                if other
+                    && !self.has_old_leaders
+                    && *file == lock.file
+                    && bytes.contains(byte)
+                    && excludes
+                {
                     let held = format!("{by} on {of:?} has {file:?}, {byte}");
                     return Err(format!("{owner} on {client:?} got {lock:?}, and {held}"));
                 }
@@ -272,22 +287,24 @@ impl World {
         Ok(())
     }
 
-    /// The leader takes what has come from a mount, and has it told something.
+    /// Lets the leader handle a client's batch and send it one message.
     fn lead(&mut self, at: usize) -> Result<(), String> {
         let mount = &mut self.mounts[at];
-        if let Some(asked) = mount.up.pop_front() {
-            let mut told = Vec::new();
-            for asked in &asked {
-                let answer = self.leader.handle(mount.id, asked);
-                let is_lost = |told: &Message<Tell>| told.what == Tell::Refused;
-                if asked.what == Ask::Held && answer.is_ok_and(|told| is_lost(&told)) && !self.mixes
+        if let Some(request) = mount.up.pop_front() {
+            let mut reply = Vec::new();
+            for request in &request {
+                let answer = self.leader.handle(mount.id, request);
+                let is_lost = |reply: &Message<Tell>| reply.what == Tell::Refused;
+                if request.what == Ask::Held
+                    && answer.is_ok_and(|reply| is_lost(&reply))
+                    && !self.has_old_leaders
                 {
-                    return Err(format!("{asked:?} was somebody else's"));
+                    return Err(format!("{request:?} conflicts with another report"));
                 }
-                told.push(answer.map_err(|_| format!("{asked:?} is a violation"))?);
-                mount.owes_report &= asked.what != Ask::Reported;
+                reply.push(answer.map_err(|_| format!("{request:?} is a violation"))?);
+                mount.owes_report &= request.what != Ask::Reported;
             }
-            mount.down.push_back(Down::Answer(told));
+            mount.down.push_back(Down::Answer(reply));
         }
         self.recover();
         if self.leader.step() == More::No && !self.leader.is_recovering() && self.leader.has_waits()
@@ -296,13 +313,13 @@ impl World {
         }
         let mount = &mut self.mounts[at];
         if mount.is_up {
-            let told = self.leader.poll_message(mount.id);
-            mount.down.extend(told.map(Down::Tell));
+            let reply = self.leader.poll_message(mount.id);
+            mount.down.extend(reply.map(Down::Notify));
         }
         Ok(())
     }
 
-    /// Each waiter is blocked by a lock, by an earlier waiter, or by a mount that has yet to yield.
+    /// Each waiter is blocked by a lock, by an earlier waiter, or by a delegation.
     fn check_waiters(&self, ino: Ino) -> Result<(), String> {
         let known: Vec<_> = self.leader.holders(ino, 0).collect();
         for (at, waiter) in known.iter().enumerate().filter(|(_, it)| it.what == Ask::Wait) {
@@ -317,61 +334,61 @@ impl World {
         Ok(())
     }
 
-    fn hear(&mut self, at: usize) {
+    fn receive(&mut self, at: usize) {
         let mount = &mut self.mounts[at];
         match mount.down.pop_front() {
-            Some(Down::Answer(told)) => {
-                told.iter().for_each(|told| mount.locks.handle(told).unwrap());
-                mount.asks = false;
+            Some(Down::Answer(reply)) => {
+                reply.iter().for_each(|reply| mount.locks.handle(reply).unwrap());
+                mount.has_batch = false;
             }
-            Some(Down::Tell(told)) => mount.locks.handle(&told).unwrap(),
+            Some(Down::Notify(reply)) => mount.locks.handle(&reply).unwrap(),
             None => {}
         }
     }
 
     fn step(&mut self) -> Result<(), String> {
         self.now = self.now.plus(DOUBT / 20);
-        let at = self.dice.below(MOUNTS as u64) as usize;
-        match self.dice.below(100) {
-            0 => self.succeed(),
-            1 if self.dice.below(2) == 0 => self.evict(at)?,
+        let at = self.rng.below(MOUNTS as u64) as usize;
+        match self.rng.below(100) {
+            0 => self.replace_leader(),
+            1 if self.rng.below(2) == 0 => self.evict(at)?,
             2..6 => self.interrupt(at),
             6..12 => {
-                let owner = self.dice.below(OWNERS);
+                let owner = self.rng.below(OWNERS);
                 self.end(at, owner);
             }
             12 if !self.leader.is_recovering() => {
-                self.leader.inquire(Ino(1 + self.dice.below(FILES)));
+                self.leader.inquire(Ino(1 + self.rng.below(FILES)));
             }
             12..30 => self.call(at),
             30..40 => self.greet(at),
             40..60 => self.work(at)?,
             60..80 => self.lead(at)?,
-            _ => self.hear(at),
+            _ => self.receive(at),
         }
         Ok(())
     }
 
-    /// The lock's owner begins to try for it.
+    /// Starts a non-blocking request by the lock's owner.
     fn try_lock(&mut self, at: usize, lock: FileLock) {
         self.ids += 1;
         self.mounts[at].locks.begin(AskId(self.ids), 0, Want::Try, &lock).unwrap();
         self.mounts[at].calls.insert(lock.owner.id, Call { id: self.ids, want: Want::Try, lock });
     }
 
-    /// All that is on its way arrives, and no time goes by.
+    /// Delivers all messages in flight, without advancing time.
     fn settle(&mut self) {
         for at in (0..MOUNTS).cycle().take(20 * MOUNTS) {
             self.greet(at);
             self.work(at).and_then(|()| self.lead(at)).unwrap();
-            self.hear(at);
+            self.receive(at);
         }
     }
 
-    /// Everybody ends as soon as he can, which he must be able to.
-    fn go_home(&mut self) -> Result<(), String> {
+    /// Exits each program as soon as it is idle; all must get there.
+    fn drain(&mut self) -> Result<(), String> {
         if self.is_old {
-            self.succeed();
+            self.replace_leader();
         }
         for _ in 0..400 {
             self.now = self.now.plus(DOUBT);
@@ -380,12 +397,12 @@ impl World {
                 self.greet(at);
                 self.work(at)?;
                 self.lead(at)?;
-                self.hear(at);
+                self.receive(at);
             }
         }
         for mount in &self.mounts {
             if let Some((owner, Call { want, lock, .. })) = mount.calls.iter().next() {
-                return Err(format!("{owner} on {:?} waits for ever: {want:?} {lock:?}", mount.id));
+                return Err(format!("{owner} on {:?} waits forever: {want:?} {lock:?}", mount.id));
             }
             if mount.locks.held().next().is_some() {
                 return Err(format!("a lock outlives all programs on {:?}", mount.id));
@@ -393,22 +410,22 @@ impl World {
         }
         match self.leader.held().next() {
             Some(lock) => Err(format!("the leader still knows {lock:?}")),
-            None if self.leader.has_waits() => Err("the leader has somebody wait".into()),
+            None if self.leader.has_waits() => Err("the leader still has a waiter".into()),
             None => Ok(()),
         }
     }
 }
 
-fn run(seed: u64, mixes: bool) -> Result<(), String> {
-    let mut world = World::new(seed, mixes);
+fn run(seed: u64, has_old_leaders: bool) -> Result<(), String> {
+    let mut world = World::new(seed, has_old_leaders);
     for _ in 0..600 {
         world.step()?;
     }
-    world.go_home()
+    world.drain()
 }
 
 #[test]
-fn no_two_programs_have_what_excludes_each_other_and_nobody_waits_for_ever() {
+fn grants_never_conflict_and_all_waits_end() {
     for seed in 0..1000 {
         if let Err(what) = run(seed, false) {
             panic!("seed {seed}: {what}");
@@ -417,7 +434,7 @@ fn no_two_programs_have_what_excludes_each_other_and_nobody_waits_for_ever() {
 }
 
 #[test]
-fn nobody_waits_for_ever_although_some_leaders_know_no_file_locks() {
+fn all_waits_end_with_leaders_that_lack_file_locks() {
     for seed in 0..1000 {
         if let Err(what) = run(seed, true) {
             panic!("seed {seed}: {what}");
@@ -425,11 +442,11 @@ fn nobody_waits_for_ever_although_some_leaders_know_no_file_locks() {
     }
 }
 
-/// Whether a flock is had that is tried when another host's holder has ended, which its mount hears
-/// a little later; or while he lives.
+/// Whether a non-blocking flock succeeds against a holder on another host. With `holder_ended` the
+/// holder has exited, but its client learns that slightly later.
 fn has_flock_after(holder_ended: bool) -> bool {
     let mut world = World::new(0, false);
-    let file = file_of(0, &mut world.dice);
+    let file = file_of(0, &mut world.rng);
     let lock = FileLock { file, kind: Kind::Exclusive, handle: 10, ..FileLock::NONE };
     for at in [0, 1] {
         world.try_lock(at, lock);
@@ -441,12 +458,12 @@ fn has_flock_after(holder_ended: bool) -> bool {
     }
     world.now = world.now.plus(DOUBT);
     world.settle();
-    assert!(world.mounts[1].calls.is_empty(), "it is answered");
+    assert!(world.mounts[1].calls.is_empty(), "the call is answered");
     world.mounts[1].locks.held().next().is_some()
 }
 
 #[test]
-fn a_flock_is_refused_for_a_holder_who_lives_and_not_for_one_whose_end_is_on_its_way() {
+fn flock_retry_waits_for_release_in_flight() {
     assert!(has_flock_after(true));
     assert!(!has_flock_after(false));
 }
@@ -459,7 +476,8 @@ fn byte(at: u64, handle: u64) -> FileLock {
     FileLock { file: RANGES, kind: Kind::Exclusive, span, handle, ..FileLock::NONE }
 }
 
-/// So many mounts have locked the byte of their number, each through its open file 10.
+/// A world in which each of the first `mounts` clients has locked the byte at its index, through
+/// open file 10.
 fn locked_by(mounts: usize) -> World {
     let mut world = World::new(0, false);
     for at in 0..mounts {
@@ -469,7 +487,7 @@ fn locked_by(mounts: usize) -> World {
     world
 }
 
-/// Whether a close waits until the leader has heard of it, as long as there is one.
+/// Whether a close waits for the leader's acknowledgement while the leader is reachable.
 fn close_awaits_leader() -> bool {
     let mut world = locked_by(2);
     world.mounts[0].locks.close(RANGES.ino, 0);
@@ -480,21 +498,21 @@ fn close_awaits_leader() -> bool {
     let waits = !locks.has_closed(closing, true) && locks.has_closed(closing, false);
     world.settle();
     assert_eq!(world.leader.held().count(), 1);
-    // What is given up later doesn't keep it.
+    // A later unlock does not delay the close.
     world.mounts[0].locks.begin(AskId(9), 0, Want::Give, &byte(5, 11)).unwrap();
     waits && world.mounts[0].locks.has_closed(closing, true)
 }
 
 #[test]
-fn a_close_waits_for_the_leader_unless_there_is_none_or_the_mount_decides_alone() {
+fn close_waits_for_leader_unless_unreachable_or_delegated() {
     assert!(close_awaits_leader());
     let alone = &mut locked_by(1).mounts[0].locks;
     alone.close(RANGES.ino, 0);
     assert!(alone.closing(RANGES.ino).is_none() && alone.is_idle());
 }
 
-/// Whether a process has just the byte that it locks through a second open file, when the end of
-/// its first is told after the answer, or before; and nothing after the end of both.
+/// Whether a process keeps exactly the byte that it locks through a second open file, when the
+/// release of its first arrives before or after the grant; and nothing after both releases.
 fn keeps_later_lock() -> bool {
     let cases = [(0, false), (0, true), (4, false), (4, true)];
     let keeps = |mounts: usize, (at, is_answered): (u64, bool)| {
@@ -515,11 +533,11 @@ fn keeps_later_lock() -> bool {
 }
 
 #[test]
-fn the_end_of_an_open_file_leaves_what_was_locked_through_another() {
+fn release_keeps_locks_of_another_open_file() {
     assert!(keeps_later_lock());
 }
 
-/// Whether the leader gets to know the holder of a file about which a mount has decided alone.
+/// Whether the leader learns the holder of a lock on a delegated file.
 fn learns_holder() -> bool {
     let mut world = locked_by(1);
     let known = |world: &World, skip| -> Vec<_> {
@@ -533,12 +551,12 @@ fn learns_holder() -> bool {
 }
 
 #[test]
-fn a_leader_that_is_asked_for_holders_asks_the_mount_that_decides_alone() {
+fn holder_query_recalls_delegation() {
     assert!(learns_holder());
 }
 
 #[test]
-fn each_mistake_with_file_locks_is_noticed() {
+fn file_lock_mutants_caught() {
     for mutant in [
         Mutant::FileLockInRecovery,
         Mutant::FileLocksUnreported,
@@ -552,12 +570,12 @@ fn each_mistake_with_file_locks_is_noticed() {
         Mutant::CloseAwaitsLostLeader,
     ] {
         activate(Some(mutant));
-        let noticed = (0..200).any(|seed| run(seed, false).is_err())
+        let is_caught = (0..200).any(|seed| run(seed, false).is_err())
             || !has_flock_after(true)
             || !close_awaits_leader()
             || !keeps_later_lock()
             || !learns_holder();
         activate(None);
-        assert!(noticed, "{mutant:?}");
+        assert!(is_caught, "{mutant:?}");
     }
 }

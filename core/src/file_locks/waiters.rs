@@ -1,4 +1,4 @@
-//! The requests that wait at the leader, and which of them must be judged again after a change.
+//! The requests that wait at the leader, and those to evaluate again after a change.
 //!
 //! Waiters for the same bytes, kind and [`Rank`] form a group in order of arrival. What blocks the
 //! first of a group blocks all of it, so an unlock marks only the first as *due*. Handing a lock
@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! * If a waiter could be granted, it is due, or an earlier waiter that it is queued behind is.
-//! * A waiter's rank is never lower than its owner's locks call for.
+//! * If a waiter could be granted, it is due, or an earlier waiter ahead of it in the queue is.
+//! * A waiter's rank is never lower than its owner's locks require.
 
 use super::message::{Ask, Tell};
 use super::table::LeaderTable;
@@ -22,14 +22,14 @@ use core::ops::{Index, RangeInclusive};
 /// An answer, and the lock that it names.
 pub(super) type Verdict = (Tell, FileLock);
 
-/// What a waiter's owner has held since the request arrived.
+/// The priority of a waiter, by what its owner has held since the request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     /// Nothing. It queues behind earlier waiters that it conflicts with.
     Plain,
     /// Other bytes. Earlier waiters may be waiting for those, so it passes them.
     Holder,
-    /// Some of the wanted bytes. Its own locks do not block it, so it is judged individually.
+    /// Some of the wanted bytes. Its own locks do not block it, so it is evaluated individually.
     Upgrader,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Waiter {
     rank: Rank,
     /// Its position in the order of arrival.
     seq: u64,
-    /// It is to be judged again.
+    /// It is to be evaluated again.
     is_due: bool,
     /// The last deadlock search that reached it, and the next waiter on that search's stack.
     search: u64,
@@ -178,7 +178,7 @@ impl<'m> Waiters<'m> {
         }
     }
 
-    /// Answers all unanswered waiters of a file with the same word.
+    /// Gives all unanswered waiters of a file the same answer.
     pub(super) fn answer_file(&mut self, file: File, what: Tell) {
         self.update_file(file, |waiter| _ = waiter.verdict.get_or_insert((what, waiter.lock)));
     }

@@ -1,4 +1,4 @@
-//! The lock requests of a mount's programs, indexed by what has to happen to each next.
+//! The lock requests of a client's programs, indexed by the next action on each.
 //!
 //! The [client](super) has the state diagram. Each query takes logarithmic time, however
 //! many requests wait.
@@ -15,21 +15,21 @@ use outrider_hal::Instant;
 /// The state of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The mount has not looked at it yet.
+    /// Not processed yet.
     New,
-    /// The mount could not decide it alone.
+    /// Needs the leader, and is not sent yet.
     Unsent,
     Sent,
     /// It waits at the leader.
     Parked,
     Cancelling,
-    /// Refused once. It is sent again at this time, which the next step sets.
+    /// Refused once. It is resent at this time, which the next step sets.
     Doubted(Option<Instant>),
     Over(Outcome),
 }
 
 impl Stage {
-    /// Whether the leader will still say something about the request.
+    /// Whether the leader still owes an answer to the request.
     pub(super) fn is_at_leader(self) -> bool {
         matches!(self, Stage::Sent | Stage::Parked | Stage::Cancelling)
     }
@@ -58,7 +58,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Whether it is sent again if the leader refuses it.
+    /// Whether it is retried if the leader refuses it.
     pub(super) fn doubts(&self) -> bool {
         (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
             && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
@@ -81,7 +81,7 @@ impl Request {
         !matches!(self.stage, Stage::Over(_))
     }
 
-    /// Whether it is over, with an outcome that the mount needs no lease to deliver.
+    /// Whether it has ended with an outcome that can be delivered without a lease.
     fn is_aborted(&self) -> bool {
         matches!(self.stage, Stage::Over(Outcome::Interrupted | Outcome::Lost))
     }
@@ -98,7 +98,7 @@ impl Request {
     }
 }
 
-/// What has to happen to a request next.
+/// The next action on a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Next {
     Send,
@@ -120,7 +120,7 @@ pub(super) enum Key {
     Unlock(Ino, u64),
     /// Calls that a signal has interrupted.
     Cancelled(u64),
-    /// Open requests but unlocks: whether they count as waiters, and their user.
+    /// Open requests other than unlocks, by whether they count as waiters and by user.
     User(bool, u32),
 }
 
@@ -237,16 +237,16 @@ impl<'m> Requests<'m> {
         self.table.first(Key::New(0)..=Key::New(u64::MAX))
     }
 
-    /// The oldest request from number `from` on that is due for this.
+    /// The oldest request from number `from` on whose next action is `next`.
     pub(super) fn oldest_for(&self, next: Next, from: u64) -> Option<u32> {
         self.table.first(Key::Next(next, from)..=Key::Next(next, u64::MAX))
     }
 
-    /// The doubted request that is due first, and when; those without a time come before.
+    /// The refused request that is retried first, and when. Those without a time come first.
     pub(super) fn next_retry(&self) -> Option<(u32, Option<Instant>)> {
         let last = Key::Next(Next::Retry(Some(Instant(u64::MAX))), u64::MAX);
         let slot = self.table.first(Key::Next(Next::Retry(None), 0)..=last)?;
-        let Stage::Doubted(due) = self[slot].stage else { unreachable!("it is to be retried") };
+        let Stage::Doubted(due) = self[slot].stage else { unreachable!("indexed as a retry") };
         Some((slot, due))
     }
 

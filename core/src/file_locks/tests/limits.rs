@@ -1,4 +1,4 @@
-//! File locks in large numbers: at the limits of users, and under leaders with less room.
+//! Tests of file locks at scale: user quotas, and leaders with small or full tables.
 
 use super::std::vec::Vec;
 use super::{RANGES, byte, new_client, new_server};
@@ -14,7 +14,7 @@ const MOUNT: ClientId = ClientId(1);
 const OTHER: ClientId = ClientId(2);
 const USER: u32 = 1000;
 
-/// A mount with the limits of a hosted one, and its leader.
+/// A client with the hosted limits, and its leader.
 struct Pair {
     mount: FileLockClient<'static>,
     leader: FileLockServer<'static>,
@@ -37,25 +37,25 @@ impl Pair {
         self.mount.handle_leader(tables);
     }
 
-    /// Exchanges messages; returns whether that comes to an end without a violation.
+    /// Exchanges messages until idle. Returns false on a violation or a livelock.
     fn settle(&mut self) -> bool {
         for _ in 0..5000 {
             self.mount.step();
             let batch = self.mount.poll_batch();
-            let mut told = Vec::new();
-            for asked in &batch {
-                let Ok(answer) = self.leader.handle(MOUNT, asked) else { return false };
-                told.push(answer);
-                if asked.what == Ask::Reported {
+            let mut reply = Vec::new();
+            for request in &batch {
+                let Ok(answer) = self.leader.handle(MOUNT, request) else { return false };
+                reply.push(answer);
+                if request.what == Ask::Reported {
                     self.leader.recovered();
                 }
             }
             while self.leader.step() == More::Yes {}
-            told.extend(core::iter::from_fn(|| self.leader.poll_message(MOUNT)));
-            if told.is_empty() {
+            reply.extend(core::iter::from_fn(|| self.leader.poll_message(MOUNT)));
+            if reply.is_empty() {
                 return true;
             }
-            told.iter().for_each(|told| self.mount.handle(told).unwrap());
+            reply.iter().for_each(|reply| self.mount.handle(reply).unwrap());
         }
         false
     }
@@ -71,7 +71,7 @@ impl Pair {
         self.mount.poll_answer(true).map(|(_, outcome)| outcome)
     }
 
-    /// The leader's answer to another mount.
+    /// Sends a request as another client and returns the leader's answer.
     fn ask(&mut self, what: Ask, lock: FileLock) -> Tell {
         self.calls += 1;
         self.leader.handle(OTHER, &Message { what, request: self.calls, lock }).unwrap().what
@@ -124,7 +124,7 @@ fn queue_is_served(count: u64) -> bool {
         let kind = if id % 3 == 0 { Kind::Exclusive } else { Kind::Shared };
         owned(id, FileLock { kind, ..byte(0, 0) })
     };
-    // With a lock of the first mount the file stays with the leader.
+    // A lock of the first client prevents a delegation to the other.
     pair.call(USER, Want::Try, byte(9, 10));
     assert_eq!(pair.ask(Ask::Wait, lock(0)), Tell::Waits);
     assert!(pair.settle());
@@ -133,7 +133,7 @@ fn queue_is_served(count: u64) -> bool {
     while next < count {
         let granted: Vec<_> = core::iter::from_fn(|| pair.leader.poll_message(OTHER)).collect();
         let end = next + if next % 3 == 0 { 1 } else { 2 };
-        if !granted.iter().map(|told| told.lock.owner.id).eq(next..end) {
+        if !granted.iter().map(|reply| reply.lock.owner.id).eq(next..end) {
             return false;
         }
         (next..end).for_each(|id| assert_eq!(pair.ask(Ask::Give, lock(id)), Tell::Done));
@@ -160,7 +160,7 @@ fn cancel_wakes_next() -> bool {
 }
 
 #[test]
-fn interrupted_waiter_lets_those_behind_it_go_on() {
+fn interrupted_waiter_unblocks_later_waiters() {
     assert!(cancel_wakes_next());
 }
 
@@ -188,11 +188,11 @@ fn locks_of_a_departed_mount_are_freed_in_bounded_steps() {
     pair.leader.forget(MOUNT);
     assert!(pair.leader.held().count() > 2000);
     while pair.leader.step() == More::Yes {}
-    assert_eq!(pair.leader.poll_message(OTHER).map(|told| told.what), Some(Tell::Granted));
+    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(Tell::Granted));
     assert_eq!(pair.leader.held().count(), 1);
 }
 
-/// Whether a mount with more locks than the next leader has room for keeps them exclusive without
+/// Whether a client with more locks than the next leader has room for keeps them exclusive without
 /// being evicted, and reports them once enough are released.
 fn outlives_small_leader() -> bool {
     let mut pair = Pair::new(Tables::Large);
@@ -210,7 +210,7 @@ fn outlives_small_leader() -> bool {
         let all = FileLock { span: Span::ALL, ..of_file(ino) };
         assert_eq!(pair.call(USER, Want::Give, all), Some(Outcome::Done));
     }
-    assert_eq!(pair.leader.poll_message(OTHER).map(|told| told.what), Some(Tell::Refused));
+    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(Tell::Refused));
     pair.call(USER + 1, Want::Try, of_file(9000)) == Some(Outcome::Done)
 }
 
@@ -219,16 +219,16 @@ fn mount_with_many_locks_is_not_evicted_by_a_leader_with_small_tables() {
     assert!(outlives_small_leader());
 }
 
-/// Whether a mount stops yielding files to a leader whose table is full, refuses new locks
-/// quickly, and gets them again when there is room.
+/// Whether a client stops returning delegations to a leader whose table is full, refuses new locks
+/// quickly, and gets locks again when there is room.
 fn survives_full_leader() -> bool {
     let mut pair = Pair::new(Tables::Small);
-    // Another mount fills all but one entry, in a file that a lock of this one keeps at the leader.
+    // Another client fills all but one entry, in a file on which this client also has a lock.
     pair.call(USER, Want::Try, owned(1, byte(1, 10)));
     pair.ask(Ask::Try, byte(4, 0));
     assert!(pair.settle());
     (3..4096).for_each(|at| assert_eq!(pair.ask(Ask::Try, byte(2 * at, 0)), Tell::Granted));
-    // Even inodes do not share the counter of the recalled file, so each is left to the mount.
+    // Even inodes do not share the recalled file's backoff counter, so each is delegated.
     (2..700).for_each(|at| pair.begin(USER, Want::Try, of_file(2 * at)));
     if !pair.settle() {
         return false;
