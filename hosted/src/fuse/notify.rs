@@ -3,7 +3,6 @@
 
 use super::device::{Device, Mount, Replies};
 use super::wire::{self, OutHeader, notify};
-use outrider_core::client::op::NameBuf;
 use outrider_core::format::Ino;
 use rustix::io::Errno;
 use std::io::{self, IoSlice};
@@ -55,11 +54,6 @@ impl Notifier {
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
     }
 
-    /// Attributes of an inode, and all its pages; dirty ones are written first.
-    pub fn drop_pages(&self, ino: Ino) -> io::Result<Notified> {
-        self.drop_range(ino, 0..u64::MAX)
-    }
-
     /// Invalidates an inode's attributes, and the pages of a byte range. Dirty pages are written
     /// back first.
     pub fn drop_range(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
@@ -70,32 +64,10 @@ impl Notifier {
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
     }
 
-    /// A name. What is mounted on or below it is unmounted.
-    pub fn drop_entry(&self, dir: Ino, name: &NameBuf) -> io::Result<Notified> {
-        self.send_entry(dir, name.bytes(), 0)
-    }
-
     /// Expires a directory entry, so that it is looked up before its next use.
     pub fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
-        self.send_entry(dir, name, notify::EXPIRE_ONLY)
-    }
-
-    /// A name, because it was removed: processes that watch it are told.
-    pub fn delete_entry(&self, dir: Ino, name: &NameBuf, child: Ino) -> io::Result<Notified> {
-        let namelen = name.bytes().len() as u32;
-        let args = wire::DeleteOut { parent: dir.0, child: child.0, namelen, padding: 0 };
-        self.send(notify::DELETE, &[args.as_bytes(), name.bytes(), b"\0"])
-    }
-
-    /// That any name is still valid. Never waits. What is mounted below is unmounted when it is
-    /// next walked through. Fails on kernels before Linux 6.16.
-    pub fn expire_all(&self) -> io::Result<Notified> {
-        self.send(notify::INC_EPOCH, &[])
-    }
-
-    fn send_entry(&self, dir: Ino, name: &[u8], flags: u32) -> io::Result<Notified> {
         let namelen = name.len() as u32;
-        let args = wire::InvalEntryOut { parent: dir.0, namelen, flags };
+        let args = wire::InvalEntryOut { parent: dir.0, namelen, flags: notify::EXPIRE_ONLY };
         self.send(notify::INVAL_ENTRY, &[args.as_bytes(), name, b"\0"])
     }
 

@@ -102,7 +102,6 @@ wire! {
 
     InvalInodeOut [24] { ino: u64, off: i64, len: i64 }
     InvalEntryOut [16] { parent: u64, namelen: u32, flags: u32 }
-    DeleteOut [24] { parent: u64, child: u64, namelen: u32, padding: u32 }
 }
 
 pub(super) mod opcode {
@@ -155,9 +154,7 @@ pub(super) mod opcode {
 pub(super) mod notify {
     pub(crate) const INVAL_INODE: i32 = 2;
     pub(crate) const INVAL_ENTRY: i32 = 3;
-    pub(crate) const DELETE: i32 = 6;
     pub(crate) const RESEND: i32 = 7;
-    pub(crate) const INC_EPOCH: i32 = 8;
 
     pub(crate) const EXPIRE_ONLY: u32 = 1;
 }

@@ -1,122 +1,81 @@
-//! Takes requests from the kernel, sees them through the core, and answers them.
+//! Request dispatch: carries each FUSE request through the core and back to the kernel.
 //!
-//! See the [module above](super) for what goes where, and the order of locks.
+//! # Stages of a request
+//!
+//! | | function | module | step |
+//! |---|---|---|---|
+//! | 1 | `handle_request` | here | receives it; replies at once to status attributes and rejected requests |
+//! | 2 | `register` | here | records it as [`Pending`]; a page read or a write then waits in its file's queue in [`Coherence`] |
+//! | 3 | `admit` | [`admission`] | queues it while the core has no slot for its user |
+//! | 4 | `submit` | [`admission`] | passes it to the core, under the core's lock |
+//! | 5 | [`FrontEnd::deliver`] | here | routes each answer of the core: a transfer to 6, a result to 8; a credentials check is answered in place |
+//! | 6 | `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write before it reaches the device |
+//! | 7 | `end_transfer` | [`transfers`] | resumes the core, which leads back to 5 |
+//! | 8 | `complete` | [`reply`] | removes the [`Pending`] record |
+//! | 9 | `send_reply` | [`reply`] | chooses the error ([`errno`]), and has [`Coherence`] record the reply and limit its TTLs |
+//! | 10 | `write_reply` | [`reply`] | writes the reply to the kernel |
+//!
+//! A request has no thread of its own: the thread that unblocks it runs its next stages. Stage 5
+//! can therefore nest, because a completed request frees a slot or a buffer that another waits for.
+//! [`cancel`] ends requests early, and [`invalidation`] serves the core's lock revokes.
+//!
+//! The [parent module](super) has the invariants and the lock order.
 
 use super::atime::AtimeQueue;
 use super::blocking_pool::BlockingPool;
-use super::buffers::{Memory, PIECE_BYTES_MIN, Piece};
+use super::buffers::{Memory, Piece};
 use super::coherence::failed_writes::{FailedWrites, written_through};
-use super::coherence::{Action, Coherence, Linux, Outcome, Tracked};
+use super::coherence::{Action, Coherence, Linux};
 use super::control::queries;
 use super::control::status::{Counted, Tally};
 use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
-use super::io::transfer::{DataDevice, block_start};
-use super::io::workers::{Leave, Movers};
-use crate::fuse::{Buffer, Filesystem, Replies, is_dying, verdict};
+use super::io::transfer::DataDevice;
+use super::io::workers::Movers;
+use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use admission::{Queue, Waiting};
-use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{
-    Answer, Handle as OpenFile, Lent, Op, OpError, Reply, Request, RequestId, Resume, Transfer,
-    Valid,
-};
+use outrider_core::client::op::{Answer, Op, OpError, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::lock::client::kernel_cache::Recall;
 use outrider_hal::Instant;
+use pending::{Pending, RequestKind, Signal};
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 
 mod admission;
+mod cancel;
+mod errno;
 mod invalidation;
+mod pending;
+mod reply;
 mod transfers;
 mod virtual_xattrs;
 
-/// Threads that move data. More transfers than that wait for one to end.
-const MOVERS: usize = 8;
+/// Number of I/O workers. Further transfers wait in their queue.
+const IO_WORKERS: usize = 8;
 
-/// What is kept of a request until it is answered.
-#[derive(Debug)]
-struct Pending {
-    /// The thread that asks.
-    pid: u32,
-    /// What its answer depends on.
-    what: What,
-    tracked: Tracked,
-    /// It is a read that bypasses the page cache.
-    is_direct_read: bool,
-    signal: Signal,
-    /// As what it is counted, if it is.
-    counted: Option<Counted>,
-}
-
-impl Pending {
-    /// Of a request that has nothing to do with what the kernel keeps.
-    fn new(pid: u32, what: What, counted: Option<Counted>) -> Pending {
-        let tracked = Tracked::default();
-        Pending { pid, what, tracked, is_direct_read: false, signal: Signal::None, counted }
-    }
-}
-
-/// A request that is over, but for writing its answer.
-struct Ended {
-    id: RequestId,
-    pending: Pending,
-    result: Result<Reply, OpError>,
-    lent: Option<Lent<Piece>>,
-    valid: Valid,
-}
-
-/// Whether a signal has come for who waits for a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Signal {
-    None,
-    Came,
-    /// And ends him.
-    Deadly,
-}
-
-#[derive(Debug)]
-enum What {
-    /// Nothing more.
-    Plain,
-    /// It waits for a lock of a file, or asks about one.
-    Lock,
-    /// It looks for a name, which the kernel may know.
-    Lookup,
-    /// It takes a name away, or moves it.
-    Name,
-    /// The kernel takes at most so many bytes.
-    Sized(usize),
-    /// It reads from this place on; the room, once there is something to read.
-    Read { at: u64, len: u32, room: Option<Piece> },
-    /// It writes this; where, once that is known. While a mover has the data, they aren't here. And
-    /// through which open file, if not through a mapping.
-    Write { base: Option<u64>, data: Option<Buffer>, through: Option<OpenFile> },
-}
-
-/// A transfer for which there is no memory yet.
+/// A transfer that waits for a buffer.
 struct Starved {
     id: RequestId,
     transfer: Transfer,
 }
 
-/// What the core says.
+/// A batch of answers from the core.
 type Answers = VecDeque<(RequestId, Answer<Piece>)>;
 
-/// The front-end of a mount.
+/// The request dispatcher of a mount.
 pub struct FrontEnd<H: CoreHandle> {
     this: Weak<Self>,
     core: H,
     replies: OnceLock<Replies>,
-    memory: Memory,
-    movers: Arc<Movers>,
+    buffers: Memory,
+    workers: Arc<Movers>,
     queue: Mutex<Queue>,
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
@@ -128,28 +87,28 @@ pub struct FrontEnd<H: CoreHandle> {
     /// Threads for invalidations.
     pool: Arc<BlockingPool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Requests end with an error instead of waiting.
+    /// Requests fail instead of waiting for a server.
     failing: AtomicBool,
-    /// Some program has asked for a lock of a file.
+    /// A program has requested a file lock.
     has_locked: AtomicBool,
-    tally: Tally,
+    stats: Tally,
 }
 
 impl<H: CoreHandle> FrontEnd<H> {
-    /// A front-end for a core, with the device for its data. It takes requests once it is
+    /// A dispatcher for a core and the device with its file data. It handles requests once it is
     /// [attached](Self::attach).
     ///
     /// # Errors
     ///
-    /// If there are no threads to be had.
+    /// If its threads or buffers cannot be created.
     pub fn new(core: H, device: DataDevice) -> io::Result<Arc<FrontEnd<H>>> {
-        let (pool, memory) = (Arc::new(BlockingPool::new("inval")?), Memory::new()?);
-        let front_end = Arc::new_cyclic(|this| FrontEnd {
+        let (pool, buffers) = (Arc::new(BlockingPool::new("inval")?), Memory::new()?);
+        let dispatcher = Arc::new_cyclic(|this| FrontEnd {
             this: Weak::clone(this),
             core,
             replies: OnceLock::new(),
-            memory,
-            movers: Movers::new(device),
+            buffers,
+            workers: Movers::new(device),
             queue: Mutex::default(),
             pending: Mutex::default(),
             starved: Mutex::default(),
@@ -162,32 +121,33 @@ impl<H: CoreHandle> FrontEnd<H> {
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
-            tally: Tally::default(),
+            stats: Tally::default(),
         });
-        for index in 0..MOVERS {
-            front_end.spawn(format!("mover-{index}"), |this| {
-                this.movers.run(
-                    |id, data, result| this.deliver(&mut this.moved(id, Some(data), result)),
-                    || this.enter(|core, _| core.note_behind(this.movers.is_behind())),
+        for index in 0..IO_WORKERS {
+            dispatcher.spawn(format!("io-{index}"), |this| {
+                this.workers.run(
+                    |id, data, result| this.deliver(&mut this.end_transfer(id, Some(data), result)),
+                    || this.drive_core(|core, _| core.note_behind(this.workers.is_behind())),
                 );
             })?;
         }
-        front_end.spawn("ring".to_owned(), |this| {
-            this.movers
-                .run_ring(|id, data, end| this.deliver(&mut this.moved(id, Some(data), end)));
+        dispatcher.spawn("io-uring".to_owned(), |this| {
+            this.workers.run_ring(|id, data, end| {
+                this.deliver(&mut this.end_transfer(id, Some(data), end))
+            });
         })?;
-        front_end.spawn("atime".to_owned(), |this| {
+        dispatcher.spawn("atime".to_owned(), |this| {
             while let Some((id, update)) = this.atimes.next() {
-                this.begin(id, update, None);
+                this.register(id, update, None);
             }
         })?;
-        front_end.spawn("interrupts".to_owned(), |this| {
-            while let Some(ended) = this.interrupts.next() {
-                ended.into_iter().chain(this.killed_readers()).for_each(|id| this.give_up(id));
+        dispatcher.spawn("interrupts".to_owned(), |this| {
+            while let Some(cancelled) = this.interrupts.next() {
+                cancelled.into_iter().chain(this.killed_readers()).for_each(|id| this.cancel(id));
                 this.withdraw_transfers();
             }
         })?;
-        Ok(front_end)
+        Ok(dispatcher)
     }
 
     /// Starts a thread that [`close`](Self::close) waits for.
@@ -202,62 +162,38 @@ impl<H: CoreHandle> FrontEnd<H> {
         Ok(())
     }
 
-    /// Says where answers go.
+    /// Sets the connection to reply on.
     pub fn attach(&self, replies: Replies) {
         // A second call changes nothing.
         let _ = self.kernel.set(Linux::new(replies.clone(), Arc::clone(&self.pool)));
         let _ = self.replies.set(replies);
     }
 
-    /// Ends its threads, when the kernel has ended the connection: answers have nowhere to go then.
+    /// Stops the threads. Call it after the kernel has ended the connection.
     pub fn close(&self) {
-        self.movers.close();
+        self.workers.close();
         self.interrupts.close();
         self.atimes.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
-            // A thread that panicked has been reported by the panic itself.
+            // The panic hook has already reported a thread's panic.
             let _ = thread.join();
         }
     }
 
-    /// The core, for who drives it.
+    /// The handle on the core.
     pub fn core(&self) -> &H {
         &self.core
     }
 
-    /// Whether requests end with an error from now on instead of waiting for a server: those under
-    /// way, if they have changed nothing yet, and those that come.
-    pub fn fail_requests(&self, failing: bool) {
-        self.failing.store(failing, Ordering::SeqCst);
-        if !failing {
-            return;
-        }
-        let ended = locked(&self.queue).drain_unless_closing();
-        for id in ended {
-            self.finish(id, Err(OpError::Interrupted), None);
-        }
-        let pending: Vec<RequestId> = locked(&self.pending).keys().copied().collect();
-        for id in pending {
-            self.enter(|core, now| core.resume(now, id, Resume::Interrupted));
-        }
-    }
-
-    /// Says whether data may be moved, and anything kept: as long as the lease of the core lasts.
-    pub fn allow_transfers(&self, leave: Leave) {
-        if self.movers.allow(leave) && !leave.holds() {
-            let actions = self.coherence.lose_lease(leave == Leave::Ended);
-            actions.into_iter().for_each(|action| self.defer(action));
-        }
-    }
-
-    /// Takes what the core has said, as found by who drives it.
+    /// Handles answers from the core, and all further answers that they cause. The core's driver
+    /// also calls this with those that it collects.
     pub fn deliver(&self, answers: &mut Answers) {
         let mut freed = false;
         loop {
             while let Some((id, answer)) = answers.pop_front() {
                 match answer {
                     Answer::Done { result, lent, valid } => {
-                        self.end(id, result, lent, valid);
+                        self.complete(id, result, lent, valid);
                         freed = true;
                     }
                     Answer::Transfer(transfer) => {
@@ -265,7 +201,7 @@ impl<H: CoreHandle> FrontEnd<H> {
                     }
                     Answer::Ask(caller, question) => {
                         let resume = Resume::Verdict(question, verdict(&caller, question));
-                        answers.extend(self.ask(|core, now| core.resume(now, id, resume)).1);
+                        answers.extend(self.call_core(|core, now| core.resume(now, id, resume)).1);
                     }
                 }
             }
@@ -273,37 +209,31 @@ impl<H: CoreHandle> FrontEnd<H> {
                 return;
             }
             freed = false;
-            answers.extend(self.feed(None));
+            answers.extend(self.admit(None));
         }
     }
 
-    /// Calls into the core, lets it work, and takes what it has to say.
-    fn ask<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
+    /// Calls into the core, steps it, and starts the invalidations that it requests. Returns its
+    /// answers unhandled.
+    fn call_core<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
         let (mut answers, mut recalls) = (Answers::new(), Vec::new());
         let result = self.core.work(act, |core| {
-            answers.extend(collect(core));
+            answers.extend(std::iter::from_fn(|| core.poll_answer()));
             recalls.extend(std::iter::from_fn(|| core.poll_recall()));
         });
         self.recall(recalls);
         (result, answers)
     }
 
-    /// The same, and sees to what it says.
-    fn enter(&self, act: impl FnOnce(&mut H::Core, Instant)) {
-        let ((), mut answers) = self.ask(act);
+    /// Like [`call_core`](Self::call_core), and handles the answers.
+    fn drive_core(&self, act: impl FnOnce(&mut H::Core, Instant)) {
+        let ((), mut answers) = self.call_core(act);
         self.deliver(&mut answers);
     }
 
-    /// Starts the invalidations that the core asks for. Does not block.
-    pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
-        for recall in recalls {
-            self.coherence.recall(recall).into_iter().for_each(|action| self.defer(action));
-        }
-    }
-
-    /// Has the core execute a request.
-    fn begin(&self, id: RequestId, mut request: Request<Buffer>, counted: Option<Counted>) {
-        let pending = Pending::new(request.caller.pid, what(&mut request), counted);
+    /// Records a request, and passes it to admission once no cached page conflicts with it.
+    fn register(&self, id: RequestId, mut request: Request<Buffer>, timer: Option<Counted>) {
+        let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
         let is_ioctl = matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
             && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
         let tracked = self.coherence.begin(id, &request, is_ioctl);
@@ -318,226 +248,39 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// Reads whose threads are being killed. Of those with O_DIRECT the kernel may not say so.
-    fn killed_readers(&self) -> Vec<RequestId> {
-        let mut readers = BTreeMap::<u32, Vec<RequestId>>::new();
-        for (id, pending) in locked(&self.pending).iter() {
-            if pending.is_direct_read {
-                readers.entry(pending.pid).or_default().push(*id);
-            }
-        }
-        readers.into_iter().filter(|(pid, _)| is_dying(*pid)).flat_map(|(_, ids)| ids).collect()
-    }
-
-    /// Ends a request that nobody waits for any more, if it can end.
-    fn give_up(&self, id: RequestId) {
-        // Who hands it to the core just now looks at this before, or is overtaken by nothing.
-        match locked(&self.pending).get_mut(&id) {
-            Some(pending) => pending.signal = Signal::Deadly,
-            None => return,
-        }
-        let was_queued = locked(&self.queue).remove(id);
-        match was_queued {
-            true => self.finish(id, Err(OpError::Interrupted), None),
-            false => self.enter(|core, now| core.resume(now, id, Resume::Interrupted)),
-        }
-    }
-
-    /// Answers a request; the kernel asks again the next time.
-    fn finish(&self, id: RequestId, result: Result<Reply, OpError>, lent: Option<Lent<Piece>>) {
-        self.end(id, result, lent, Valid::default());
-    }
-
-    /// Answers a request.
-    fn end(
-        &self,
-        id: RequestId,
-        result: Result<Reply, OpError>,
-        lent: Option<Lent<Piece>>,
-        valid: Valid,
-    ) {
-        let pending = locked(&self.pending).remove(&id);
-        if self.atimes.finish(id) {
-            // Its outcome has no recipient: as on other file systems, no read fails for it.
-            return;
-        }
-        if pending.as_ref().is_some_and(|pending| pending.signal == Signal::Came) {
-            self.interrupts.remove(id);
-        }
-        match pending {
-            Some(pending) => self.answer(Ended { id, pending, result, lent, valid }),
-            None => lent.into_iter().for_each(|lent| self.give(lent.buf)),
-        }
-    }
-
-    /// Writes an answer that waits for nothing more.
-    fn answer(&self, Ended { id, mut pending, result, lent, valid }: Ended) {
-        if let Some(counted) = &pending.counted {
-            self.tally.note_answer(counted);
-        }
-        if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
-            let result = result.map_err(|error| self.told(error, &pending));
-            let tracked = std::mem::take(&mut pending.tracked);
-            let bytes = lent.as_ref().map_or(&[][..], |lent| &lent.buf[..lent.len]);
-            let outcome = Outcome { result: &result, listing: bytes, valid };
-            let (policy, request) = (kernel.page_policy(), (id, &tracked));
-            let actions =
-                self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
-                    caching.into_iter().for_each(|caching| replies.open_with(id, caching));
-                    self.reply(replies, id, result, bytes, pending.what, valid);
-                });
-            // Performed here, each request of a file's queue would nest the next one's call.
-            actions.into_iter().for_each(|action| self.defer(action));
-        }
-        if let Some(lent) = lent {
-            self.give(lent.buf);
-        }
-    }
-
-    fn reply(
-        &self,
-        replies: &Replies,
-        id: RequestId,
-        result: Result<Reply, OpError>,
-        bytes: &[u8],
-        what: What,
-        valid: &Valid,
-    ) {
-        // What the connection doesn't take any more, the kernel has forgotten with all the rest.
-        let _ = match (what, result) {
-            (What::Read { at, room, .. }, Ok(Reply::Count(count))) => {
-                let skip = (at - block_start(at)) as usize;
-                let data = room.as_deref().and_then(|room| room.get(skip..skip + count as usize));
-                let delivery = replies.reply_data(id, &[IoSlice::new(data.unwrap_or_default())]);
-                room.into_iter().for_each(|room| self.give(room));
-                delivery
-            }
-            (What::Read { room, .. }, result) => {
-                room.into_iter().for_each(|room| self.give(room));
-                replies.reply(id, result, &[])
-            }
-            (What::Sized(max), Ok(Reply::Bytes)) if bytes.len() > max => {
-                replies.reply(id, Err(OpError::Range), &[])
-            }
-            (_, result) => replies.reply_for(id, result, bytes, valid),
-        };
-    }
-
-    /// What the kernel is told of an error. Of two it draws conclusions:
-    ///
-    /// * Any error but an interrupt and a lack of memory, when it looks whether a name that it
-    ///   knows is still there, has it unmount what is mounted there or below. So it is told of one
-    ///   of these when nobody could look, but for what the device can't read.
-    /// * An interrupt, when it has a name taken away or moved, has it do the same, as if it might
-    ///   have happened. So it is never told of that.
-    fn told(&self, error: OpError, pending: &Pending) -> OpError {
-        let given_up = error == OpError::Interrupted;
-        match &pending.what {
-            What::Lookup if error == OpError::Io && self.has_ended() => OpError::Interrupted,
-            // The server has no room for the lock.
-            What::Lookup if error == OpError::Again => OpError::NoMemory,
-            What::Lookup => error,
-            // Programs wait for locks until a signal comes.
-            What::Lock if pending.signal != Signal::None => error,
-            What::Name if given_up => OpError::Io,
-            What::Write { through: Some(handle), .. } => {
-                self.failed_writes.add(*handle, pending.pid);
-                if given_up && pending.signal != Signal::Deadly { OpError::Io } else { error }
-            }
-            // It was given up, but not for a signal.
-            _ if given_up && pending.signal != Signal::Deadly => OpError::Io,
-            _ => error,
-        }
-    }
-
-    /// Whether the core takes no more requests.
-    fn has_ended(&self) -> bool {
-        match self.core.with(|core, _| core.state()) {
-            MountState::Joining | MountState::Mounted | MountState::Suspended => false,
-            MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
-                true
-            }
-        }
-    }
-
-    /// Takes memory back. Who waits for some gets it.
-    fn give(&self, piece: Piece) {
-        self.memory.give(piece);
-        let starved = std::mem::take(&mut *locked(&self.starved));
-        for Starved { id, transfer } in starved {
-            self.deliver(&mut self.begin_transfer(id, transfer));
-        }
-    }
-
     fn is_failing(&self) -> bool {
         self.failing.load(Ordering::SeqCst)
-    }
-
-    /// Whether a request is to be refused before the core hears of it, and why.
-    fn refusal(&self, request: &Request<Buffer>) -> Option<OpError> {
-        let room = request.lent.as_ref().map_or(usize::MAX, |lent| lent.buf.len());
-        match request.op {
-            Op::Readdir { .. } if room < PIECE_BYTES_MIN => Some(OpError::Invalid),
-            // These end something, which goes on meanwhile if they are lost.
-            Op::Release { .. } | Op::Releasedir { .. } => None,
-            Op::Lookup { .. } => self.is_failing().then_some(OpError::Interrupted),
-            _ => self.is_failing().then_some(OpError::Io),
-        }
-    }
-}
-
-/// Everything the core has to say.
-fn collect(core: &mut impl Core) -> impl Iterator<Item = (RequestId, Answer<Piece>)> {
-    std::iter::from_fn(|| core.poll_answer())
-}
-
-fn what(request: &mut Request<Buffer>) -> What {
-    let Request { op, lent, .. } = request;
-    match op {
-        Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
-            What::Sized(lent.as_ref().map_or(0, |lent| lent.buf.len()))
-        }
-        Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
-            What::Read { at: *at, len: *len, room: None }
-        }
-        Op::Write { .. } => {
-            let data = lent.take().map(|lent| lent.buf.cut(lent.len));
-            What::Write { base: None, data, through: written_through(op) }
-        }
-        Op::Lookup { .. } => What::Lookup,
-        Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => What::Name,
-        _ => What::Plain,
     }
 }
 
 impl<H: CoreHandle> Filesystem for FrontEnd<H> {
     fn handle_request(&self, id: RequestId, mut request: Request<Buffer>) {
         if let Err(error) = queries::authorize(&mut request) {
-            return self.answer_told(id, Err(error), None);
+            return self.reply_xattr(id, Err(error), None);
         }
         if let Some(query) = queries::parse(&request.op) {
             request.op = Op::Query(query);
             if request.lent.is_none() {
-                return self.answer_size(id);
+                return self.reply_query_size(id);
             }
         }
-        let counted = self.tally.note_request(&request.op);
-        if let Some(told) = self.tell(&request) {
-            let room = request.lent.map(|lent| lent.buf.len());
-            return self.answer_told(id, told, room);
+        let timer = self.stats.note_request(&request.op);
+        if let Some(value) = self.status_xattr(&request) {
+            let capacity = request.lent.map(|lent| lent.buf.len());
+            return self.reply_xattr(id, value, capacity);
         }
         if let Op::Forget { .. } = request.op {
             let Request { caller, now: time, op, lent: _ } = request;
             let request = Request { caller, now: time, op, lent: None };
-            // One that isn't taken has come after the end.
-            return self.enter(|core, now| drop(core.submit(now, id, request)));
+            // The core rejects a FORGET only after it has shut down.
+            return self.drive_core(|core, now| drop(core.submit(now, id, request)));
         }
         let pid = request.caller.pid;
-        let refusal = match self.failed_writes.explain(pid, &request.op) {
+        let rejection = match self.failed_writes.explain(pid, &request.op) {
             true => Some(OpError::Interrupted),
-            false => self.refusal(&request),
+            false => self.rejection(&request),
         };
-        if let Some(error) = refusal {
+        if let Some(error) = rejection {
             if let Some(handle) = written_through(&request.op) {
                 self.failed_writes.add(handle, pid);
             }
@@ -546,25 +289,25 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
             }
             return;
         }
-        self.begin(id, request, Some(counted));
+        self.register(id, request, Some(timer));
     }
 
     fn handle_lock(&self, id: RequestId, pid: u32, want: Want, lock: &FileLock) {
         self.has_locked.store(true, Ordering::SeqCst);
-        let pending = Pending::new(pid, What::Lock, Some(self.tally.note_lock()));
+        let pending = Pending::new(pid, RequestKind::Lock, Some(self.stats.note_lock()));
         locked(&self.pending).insert(id, pending);
         if self.is_failing() && want != Want::Give {
-            return self.finish(id, Err(OpError::Io), None);
+            return self.fail(id, OpError::Io, None);
         }
-        let (taken, mut answers) = self.ask(|core, _| core.ask_file_lock(id, want, lock));
+        let (taken, mut answers) = self.call_core(|core, _| core.ask_file_lock(id, want, lock));
         self.deliver(&mut answers);
         if !taken {
-            return self.finish(id, Err(OpError::NoLocks), None);
+            return self.fail(id, OpError::NoLocks, None);
         }
-        // A signal that came before the core had heard of it found nobody.
+        // An interrupt that arrived before the core had the request had no effect, so repeat it.
         let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
         if signal.is_some_and(|signal| signal != Signal::None) {
-            self.enter(|core, now| core.resume(now, id, Resume::Interrupted));
+            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
         }
     }
 
@@ -572,30 +315,30 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
         if !self.is_failing()
             && let Some((id, update)) = self.atimes.add(ino, now)
         {
-            self.begin(id, update, None);
+            self.register(id, update, None);
         }
     }
 
     fn handle_close(&self, ino: Ino, owner: u64) {
         if self.has_locked.load(Ordering::SeqCst) {
-            self.enter(|core, _| core.close_file_locks(ino, owner));
+            self.drive_core(|core, _| core.close_file_locks(ino, owner));
         }
     }
 
     fn handle_interrupt(&self, id: RequestId) -> bool {
-        let (pid, locks) = match locked(&self.pending).get_mut(&id) {
+        let (pid, is_lock) = match locked(&self.pending).get_mut(&id) {
             Some(pending) => {
-                pending.signal = Signal::Came;
-                (pending.pid, matches!(pending.what, What::Lock))
+                pending.signal = Signal::Received;
+                (pending.pid, matches!(pending.what, RequestKind::Lock))
             }
             None => return false,
         };
-        if locks {
-            self.enter(|core, now| core.resume(now, id, Resume::Interrupted));
+        if is_lock {
+            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
         }
         self.interrupts.add(id, pid);
         if !locked(&self.pending).contains_key(&id) {
-            // It was answered before it was added.
+            // The request completed before it was added.
             self.interrupts.remove(id);
         }
         true

@@ -29,10 +29,10 @@ pub const READ_ONLY_XATTR: &str = "outrider.read_only";
 pub const STATFS_XATTR: &str = "outrider.statfs";
 /// Prefix of the list of cluster locks; the number of locks to skip follows it. Each line has the
 /// kind, number, held mode, requested mode, mode left by a revoke, the counts of reading, writing
-/// and write-only operations, and the count of waiters. Root only.
+/// and write-only operations, and the count of waiters. Privileged callers only.
 pub const LOCKS_XATTR: &str = "outrider.locks.";
 /// Prefix of the list of this host's file locks; the number of locks to skip follows it. Each line
-/// has the inode, system call, kind, first byte, last byte (`-` for EOF) and process. Root only.
+/// has the inode, system call, kind, first byte, last byte (`-` for EOF) and process. Privileged callers only.
 pub const FILE_LOCKS_XATTR: &str = "outrider.file_locks.";
 /// The kernel's limit for an attribute value.
 const BYTES_MAX: usize = 65536;

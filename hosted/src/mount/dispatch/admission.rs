@@ -1,16 +1,18 @@
-//! The hand-over of requests to the core, and the queue for those that find no slot there.
+//! Admission of requests to the core, and the queue for those that find no slot there.
 //!
-//! The core gives each user a share of its slots, so each user has a queue of its own here: the
-//! requests of a user who is at the limit delay no other user's.
+//! The core gives each user a share of its slots, so each user has a separate queue here. A user at
+//! the limit delays no other user's requests.
 
-use super::{Answers, Core, CoreHandle, FrontEnd, Signal, locked};
+use super::pending::Signal;
+use super::{Answers, Core, CoreHandle, FrontEnd};
 use crate::fuse::Buffer;
 use crate::mount::buffers::Piece;
+use crate::sync::locked;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Lent, Op, OpError, Request, RequestId, WriteAt};
 use std::collections::BTreeMap;
 
-/// A request on its way to the core.
+/// A request that waits for admission.
 pub(super) struct Waiting {
     pub(super) id: RequestId,
     pub(super) request: Request<Buffer>,
@@ -49,7 +51,7 @@ impl Queue {
         self.waiting.insert(place, waiting);
     }
 
-    /// Offers the requests of each user in order, up to the first that `offer` gives back.
+    /// Offers each user's requests in order, up to the first that `offer` returns.
     fn offer(&mut self, mut offer: impl FnMut(Waiting) -> Option<Waiting>) {
         let mut from = (Rank::Resizes, 0, 0);
         while let Some((&place @ (rank, user, arrival), _)) = self.waiting.range(from..).next() {
@@ -83,21 +85,21 @@ impl Queue {
     }
 }
 
-/// What became of a request that was handed to the core.
+/// The result of submitting a request.
 #[expect(clippy::large_enum_variant, reason = "it is passed on at once, and never kept")]
 enum Submitted {
     Taken,
-    /// It ends with this error; the memory it was lent.
+    /// It fails with this error. The buffer is to be freed.
     Refused(RequestId, OpError, Option<Lent<Piece>>),
-    /// It must wait; the memory it was lent.
+    /// It must wait for a slot. The buffer is to be freed.
     Full(Waiting, Option<Lent<Piece>>),
 }
 
 impl<H: CoreHandle> FrontEnd<H> {
-    /// Hands the queued requests to the core while it takes them, and then the new one.
-    pub(super) fn feed(&self, new: Option<Waiting>) -> Answers {
+    /// Submits queued requests while the core accepts them, and then `new`.
+    pub(super) fn admit(&self, new: Option<Waiting>) -> Answers {
         let mut answers = Answers::new();
-        let (mut refused, mut back) = (Vec::new(), Vec::new());
+        let (mut refused, mut unused) = (Vec::new(), Vec::new());
         let mut offer = |waiting| match self.submit(waiting, &mut answers) {
             Submitted::Taken => None,
             Submitted::Refused(id, error, lent) => {
@@ -105,8 +107,8 @@ impl<H: CoreHandle> FrontEnd<H> {
                 None
             }
             Submitted::Full(waiting, lent) => {
-                self.tally.note_queued();
-                back.extend(lent);
+                self.stats.note_queued();
+                unused.extend(lent);
                 Some(waiting)
             }
         };
@@ -118,30 +120,30 @@ impl<H: CoreHandle> FrontEnd<H> {
             queue.offer(&mut offer);
         }
         drop(queue);
-        back.into_iter().for_each(|lent| self.give(lent.buf));
+        unused.into_iter().for_each(|lent| self.release_buffer(lent.buf));
         for (id, error, lent) in refused {
-            self.finish(id, Err(error), lent);
+            self.fail(id, error, lent);
         }
         answers
     }
 
     fn submit(&self, waiting: Waiting, answers: &mut Answers) -> Submitted {
         let Waiting { id, request } = waiting;
-        if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Deadly) {
+        if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Fatal) {
             return Submitted::Refused(id, OpError::Interrupted, None);
         }
-        let lent = self.lend(&request);
-        let Request { caller, now: time, op, lent: brought } = request;
+        let lent = self.alloc_op_buffer(&request);
+        let Request { caller, now: time, op, lent: payload } = request;
         let request = Request { caller, now: time, op, lent };
-        let ((refused, state), said) = self.ask(|core, now| {
+        let ((refused, state), produced) = self.call_core(|core, now| {
             let refused = core.submit(now, id, request).err();
             (refused, core.state())
         });
-        answers.extend(said);
+        answers.extend(produced);
         let Some(Request { caller, now, op, lent }) = refused else { return Submitted::Taken };
         match state {
             MountState::Joining | MountState::Mounted | MountState::Suspended => {
-                let request = Request { caller, now, op, lent: brought };
+                let request = Request { caller, now, op, lent: payload };
                 Submitted::Full(Waiting { id, request }, lent)
             }
             MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
@@ -150,18 +152,18 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
     }
 
-    /// The buffer that the core gets with a request.
-    fn lend(&self, request: &Request<Buffer>) -> Option<Lent<Piece>> {
+    /// Allocates the buffer that the core gets with a request, and copies the payload into it.
+    fn alloc_op_buffer(&self, request: &Request<Buffer>) -> Option<Lent<Piece>> {
         let Lent { buf, len } = request.lent.as_ref()?;
-        let piece = match request.op {
-            // The core never sees the data of files.
+        let pooled = match request.op {
+            // The core never sees file data.
             Op::Write { .. } => return None,
-            // Each listed entry counts as a lookup, so the list must fit what the kernel takes.
-            Op::Readdir { .. } => self.memory.lend_within(buf.len()),
-            _ => self.memory.lend(buf.len()),
+            // Each listed entry counts as a lookup, so the listing must fit the kernel's buffer.
+            Op::Readdir { .. } => self.buffers.lend_within(buf.len()),
+            _ => self.buffers.lend(buf.len()),
         };
-        piece[..*len].copy_from_slice(&buf[..*len]);
-        Some(Lent { buf: piece, len: *len })
+        pooled[..*len].copy_from_slice(&buf[..*len]);
+        Some(Lent { buf: pooled, len: *len })
     }
 }
 

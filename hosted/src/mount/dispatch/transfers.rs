@@ -1,28 +1,30 @@
-//! Has the movers move what the core says, and tells it when they have.
-//!
-//! What this module deliberately doesn't know: how data are moved.
+//! Execution of the transfers that the core requests: their buffers, the hand-off to the I/O
+//! workers, and resumption of the core.
 
-use super::{Answers, Core, CoreHandle, FrontEnd, Signal, Starved, What, locked};
+use super::pending::{RequestKind, Signal};
+use super::{Answers, Core, CoreHandle, FrontEnd, Starved};
 use crate::fuse::Replies;
+use crate::mount::buffers::Piece;
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::{Data, Job};
+use crate::sync::locked;
 use outrider_core::client::op::{RequestId, Resume, Transfer};
 use outrider_hal::{BLOCK_BYTES, IoError};
 
-/// With so many requests under way a thread for each read costs more than it spares.
-const CROWD: usize = 2;
+/// From this many requests in flight, a thread for each small read costs more than io_uring.
+const BUSY_REQUESTS: usize = 2;
 
 impl<H: CoreHandle> FrontEnd<H> {
-    /// Has data moved; what the core says to it, if they are already, or can't be.
+    /// Starts a transfer. Returns the core's next answers if it finished or failed at once.
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
         if let Some(pending) = locked(&self.pending).get(&id) {
             self.coherence.begin_transfer(id, &pending.tracked);
         }
-        // Held until it is known whether there is memory: what is given back afterwards finds the
-        // starved one.
+        // Held across the allocation, so that a buffer freed after a failure finds this transfer in
+        // `starved`.
         let mut starved = locked(&self.starved);
-        let data = self.data(id, &transfer);
+        let data = self.take_buffer(id, &transfer);
         if let Err(Missing::Memory) = data {
             starved.push_back(Starved { id, transfer });
             return Answers::new();
@@ -30,121 +32,139 @@ impl<H: CoreHandle> FrontEnd<H> {
         drop(starved);
         match data {
             Ok((base, data)) => {
-                self.tally.note_transfer();
+                self.stats.note_transfer();
                 let data = match data {
                     Data::Bytes(bytes) => {
                         let from = transfer.stretches[0].at.saturating_sub(base) as usize;
-                        match self.movers.write_behind(&transfer, bytes, from) {
-                            Ok(left) => return self.moved(id, left.map(Data::Bytes), Ok(())),
+                        match self.workers.write_behind(&transfer, bytes, from) {
+                            Ok(left) => {
+                                return self.end_transfer(id, left.map(Data::Bytes), Ok(()));
+                            }
                             Err(bytes) => Data::Bytes(bytes),
                         }
                     }
-                    data @ Data::Room(_) => return self.read(Job { id, transfer, base, data }),
+                    data @ Data::Room(_) => {
+                        return self.begin_read(Job { id, transfer, base, data });
+                    }
                 };
-                self.movers.start(Job { id, transfer, base, data });
+                self.workers.start(Job { id, transfer, base, data });
                 Answers::new()
             }
             Err(Missing::Memory | Missing::Data) => {
                 let resume = Resume::Transferred(Err(IoError::Unsupported));
-                self.ask(|core, now| core.resume(now, id, resume)).1
+                self.call_core(|core, now| core.resume(now, id, resume)).1
             }
         }
     }
 
-    /// The same of a read that has its room.
-    fn read(&self, mut job: Job) -> Answers {
+    /// Starts the transfer of a read that has its buffer.
+    fn begin_read(&self, mut job: Job) -> Answers {
         let (id, replies) = (job.id, self.replies.get());
         job.transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
-        let is_in_crowd = replies.is_some_and(|at| at.count_in_flight() >= CROWD);
-        match self.movers.read(job, is_in_crowd, || replies.is_some_and(Replies::step_aside)) {
-            Some((data, result)) => self.moved(id, Some(data), result),
+        let is_busy = replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS);
+        match self.workers.read(job, is_busy, || replies.is_some_and(Replies::step_aside)) {
+            Some((data, result)) => self.end_transfer(id, Some(data), result),
             None => Answers::new(),
         }
     }
 
-    /// Without a lease no transfer begins, and the core ends no request that has asked for one. So
-    /// those of requests that were given up fail.
+    /// Fails the queued transfers of cancelled requests if the lease has expired. Without a lease
+    /// no transfer starts, and the core completes no request that waits for one.
     pub(super) fn withdraw_transfers(&self) {
-        if self.movers.deadline().holds() {
+        if self.workers.deadline().holds() {
             return;
         }
         let pending = locked(&self.pending);
-        let given_up =
-            pending.iter().filter(|(_, at)| self.is_failing() || at.signal == Signal::Deadly);
-        let given_up: Vec<RequestId> = given_up.map(|(id, _)| *id).collect();
+        let cancelled =
+            pending.iter().filter(|(_, at)| self.is_failing() || at.signal == Signal::Fatal);
+        let cancelled: Vec<RequestId> = cancelled.map(|(id, _)| *id).collect();
         drop(pending);
-        for id in given_up {
+        for id in cancelled {
             let mut starved = locked(&self.starved);
             let at = starved.iter().position(|starved| starved.id == id);
             let was_starved = at.and_then(|at| starved.remove(at)).is_some();
             drop(starved);
-            let data = self.movers.withdraw(id).map(|job| job.data);
+            let data = self.workers.withdraw(id).map(|job| job.data);
             if was_starved || data.is_some() {
-                self.deliver(&mut self.moved(id, data, Err(IoError::Device)));
+                self.deliver(&mut self.end_transfer(id, data, Err(IoError::Device)));
             }
         }
     }
 
-    /// What is moved for a request, and where in the file it begins.
-    fn data(&self, id: RequestId, transfer: &Transfer) -> Result<(u64, Data), Missing> {
+    /// Frees a buffer, and retries the transfers that wait for one.
+    pub(super) fn release_buffer(&self, pooled: Piece) {
+        self.buffers.give(pooled);
+        let starved = std::mem::take(&mut *locked(&self.starved));
+        for Starved { id, transfer } in starved {
+            self.deliver(&mut self.begin_transfer(id, transfer));
+        }
+    }
+
+    /// Takes or allocates a request's data buffer. Returns it with the request's file offset.
+    fn take_buffer(&self, id: RequestId, transfer: &Transfer) -> Result<(u64, Data), Missing> {
         let first = transfer.stretches.first().ok_or(Missing::Data)?.at;
         let mut all = locked(&self.pending);
-        match all.get_mut(&id).map(|pending| &mut pending.what) {
-            Some(What::Read { at, len, room }) => {
-                let bytes = room_bytes(*at, *len, transfer);
-                let piece = room.take().or_else(|| self.memory.take(bytes));
-                Ok((*at, Data::Room(piece.ok_or(Missing::Memory)?)))
+        match all.get_mut(&id).map(|pending| &mut pending.kind) {
+            Some(RequestKind::Read { at, len, buf }) => {
+                let bytes = read_buffer_bytes(*at, *len, transfer);
+                let pooled = buf.take().or_else(|| self.buffers.take(bytes));
+                Ok((*at, Data::Room(pooled.ok_or(Missing::Memory)?)))
             }
-            Some(What::Write { base, data, .. }) => {
+            Some(RequestKind::Write { base, data, .. }) => {
                 let data = data.take().ok_or(Missing::Data)?;
                 Ok((*base.get_or_insert(first), Data::Bytes(data)))
             }
-            Some(What::Plain | What::Lock | What::Lookup | What::Name | What::Sized(_)) | None => {
-                Err(Missing::Data)
-            }
+            Some(
+                RequestKind::Plain
+                | RequestKind::Lock
+                | RequestKind::Lookup
+                | RequestKind::RemovesName
+                | RequestKind::Sized(_),
+            )
+            | None => Err(Missing::Data),
         }
     }
 
-    /// Tells the core that data were moved, of which there may be more to move, and takes what it
-    /// says to that.
+    /// Returns the buffer to its request, which may need further transfers, and resumes the core.
+    /// Returns the core's answers.
     #[must_use]
-    pub(super) fn moved(
+    pub(super) fn end_transfer(
         &self,
         id: RequestId,
-        moved: Option<Data>,
+        returned: Option<Data>,
         result: Result<(), IoError>,
     ) -> Answers {
         let mut all = locked(&self.pending);
-        let left = match (all.get_mut(&id).map(|pending| &mut pending.what), moved) {
-            (Some(What::Read { room, .. }), Some(Data::Room(piece))) => room.replace(piece),
-            (Some(What::Write { data, .. }), Some(Data::Bytes(bytes))) => {
+        let left = match (all.get_mut(&id).map(|pending| &mut pending.kind), returned) {
+            (Some(RequestKind::Read { buf, .. }), Some(Data::Room(pooled))) => buf.replace(pooled),
+            (Some(RequestKind::Write { data, .. }), Some(Data::Bytes(bytes))) => {
                 *data = Some(bytes);
                 None
             }
-            (_, Some(Data::Room(piece))) => Some(piece),
+            (_, Some(Data::Room(pooled))) => Some(pooled),
             (_, Some(Data::Bytes(_)) | None) => None,
         };
         drop(all);
-        left.into_iter().for_each(|piece| self.give(piece));
-        let resumed = self.ask(|core, now| {
-            core.note_behind(self.movers.is_behind());
+        left.into_iter().for_each(|pooled| self.release_buffer(pooled));
+        let resumed = self.call_core(|core, now| {
+            core.note_behind(self.workers.is_behind());
             core.resume(now, id, Resume::Transferred(result));
         });
         resumed.1
     }
 }
 
-/// Why no data can be moved.
+/// The reason why a transfer cannot start.
 enum Missing {
-    /// There is no room for them now.
+    /// The pool has no free buffer.
     Memory,
-    /// The request has none.
+    /// The request has no data to transfer.
     Data,
 }
 
-/// Room for all that is to be read, if this is the first of its transfers: an end before the
-/// request's is the file's, unless there were more stretches than a transfer names.
-fn room_bytes(base: u64, len: u32, transfer: &Transfer) -> usize {
+/// The buffer size for a whole read, given its first transfer. A transfer that ends early ends at
+/// EOF, unless its list of ranges is full.
+fn read_buffer_bytes(base: u64, len: u32, transfer: &Transfer) -> usize {
     let last = transfer.stretches.last().filter(|_| !transfer.stretches.is_full());
     let end = base + u64::from(len);
     let end = last.map_or(end, |last| end.min(last.at + u64::from(last.len)));

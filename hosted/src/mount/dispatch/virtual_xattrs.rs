@@ -1,19 +1,24 @@
-//! Answers what the core isn't asked: attributes by which a mount tells of itself.
+//! Replies to the status attributes, which need no request slot in the core.
 
-use super::{Core, CoreHandle, FrontEnd, What, locked};
+use super::pending::RequestKind;
+use super::{Core, CoreHandle, FrontEnd};
 use crate::fuse::Buffer;
 use crate::mount::control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, Locking, PID_XATTR,
     READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR, report_file_locks, report_locks,
 };
+use crate::sync::locked;
 use crate::sys::mountinfo::READABLE;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
 
 impl<H: CoreHandle> FrontEnd<H> {
-    /// What the mount tells of itself; nothing for all other requests.
-    pub(super) fn tell(&self, request: &Request<Buffer>) -> Option<Result<Vec<u8>, OpError>> {
+    /// The value of a status attribute. `None` for any other request.
+    pub(super) fn status_xattr(
+        &self,
+        request: &Request<Buffer>,
+    ) -> Option<Result<Vec<u8>, OpError>> {
         let Op::Getxattr { ino: ROOT, name } = &request.op else { return None };
         let name = std::str::from_utf8(name.bytes()).ok()?;
         let name = name.strip_prefix(READABLE).unwrap_or(name);
@@ -21,9 +26,9 @@ impl<H: CoreHandle> FrontEnd<H> {
             return Some(Ok(std::process::id().to_string().into_bytes()));
         }
         if name == SNAPSHOT_XATTR {
-            // A server would have given it a number before anybody could ask.
-            let is_alone = self.core.with(|core, _| core.facts().client.is_none());
-            return Some(Ok(vec![if is_alone { b'1' } else { b'0' }]));
+            // A mount with a server has its client id before it serves any request.
+            let is_snapshot = self.core.with(|core, _| core.facts().client.is_none());
+            return Some(Ok(vec![if is_snapshot { b'1' } else { b'0' }]));
         }
         if name == READ_ONLY_XATTR {
             let read_only = self.core.with(|core, _| core.facts().read_only);
@@ -56,35 +61,37 @@ impl<H: CoreHandle> FrontEnd<H> {
     pub fn counters(&self) -> String {
         let (state, counters) = self.core.with(|core, _| (core.state(), core.counters()));
         let held = self.core.with(|core, _| core.file_locks().len());
-        let awaited =
-            locked(&self.pending).values().filter(|it| matches!(it.what, What::Lock)).count();
-        self.tally.report(state, &counters, Locking { held, awaited })
+        let awaited = locked(&self.pending)
+            .values()
+            .filter(|it| matches!(it.kind, RequestKind::Lock))
+            .count();
+        self.stats.report(state, &counters, Locking { held, awaited })
     }
 
     /// The text of [`LATENCIES_XATTR`].
     pub fn latencies(&self) -> String {
-        self.tally.report_latencies()
+        self.stats.report_latencies()
     }
 
-    pub(super) fn answer_told(
+    pub(super) fn reply_xattr(
         &self,
         id: RequestId,
-        told: Result<Vec<u8>, OpError>,
-        room: Option<usize>,
+        value: Result<Vec<u8>, OpError>,
+        capacity: Option<usize>,
     ) {
         let Some(replies) = self.replies.get() else { return };
-        let _ = match (told, room) {
+        let _ = match (value, capacity) {
             (Err(error), _) => replies.reply(id, Err(error), &[]),
             (Ok(text), None) => replies.reply(id, Ok(Reply::Size(text.len() as u32)), &[]),
-            (Ok(text), Some(room)) if text.len() > room => {
+            (Ok(text), Some(capacity)) if text.len() > capacity => {
                 replies.reply(id, Err(OpError::Range), &[])
             }
             (Ok(text), Some(_)) => replies.reply(id, Ok(Reply::Bytes), &text),
         };
     }
 
-    /// How long an answer to a question may be: it isn't the same the next time.
-    pub(super) fn answer_size(&self, id: RequestId) {
+    /// Replies to a query's size probe with the maximum, because the size can change between calls.
+    pub(super) fn reply_query_size(&self, id: RequestId) {
         if let Some(replies) = self.replies.get() {
             let _ = replies.reply(id, Ok(Reply::Size(QUERY_BYTES_MAX as u32)), &[]);
         }

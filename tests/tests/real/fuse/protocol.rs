@@ -594,29 +594,17 @@ fn panic_in_a_reader_thread_does_not_hang_unmount() {
 fn notifications_say_what_they_found() {
     let Some(rig) = rig() else { return };
     fs::write(rig.path("f"), b"").unwrap();
-    let name = |text: &str| NameBuf::parse(text.as_bytes()).unwrap();
     let keep = fs::File::open(rig.path("f")).unwrap();
     let ino = Ino(keep.metadata().unwrap().ino());
     let notifier = rig.mount.notifier();
     let known = || fs::metadata(rig.path("f")).map(|_| ()).unwrap();
     assert_eq!(notifier.drop_attributes(ino).unwrap(), Notified::Forgotten);
-    assert_eq!(notifier.drop_pages(ino).unwrap(), Notified::Forgotten);
-    assert_eq!(notifier.drop_pages(Ino(9999)).unwrap(), Notified::Unknown);
+    assert_eq!(notifier.drop_range(ino, 0..u64::MAX).unwrap(), Notified::Forgotten);
+    assert_eq!(notifier.drop_range(Ino(9999), 0..u64::MAX).unwrap(), Notified::Unknown);
     known();
     assert_eq!(notifier.expire_entry(ROOT, b"f").unwrap(), Notified::Forgotten);
     known();
-    assert_eq!(notifier.drop_entry(ROOT, &name("f")).unwrap(), Notified::Forgotten);
-    assert_eq!(notifier.drop_entry(ROOT, &name("none")).unwrap(), Notified::Unknown);
-    known();
-    assert_eq!(notifier.delete_entry(ROOT, &name("f"), ino).unwrap(), Notified::Forgotten);
-    known();
-    match notifier.expire_all() {
-        Ok(found) => assert_eq!(found, Notified::Forgotten),
-        Err(error) => {
-            assert_eq!(error.raw_os_error(), Some(Errno::INVAL.raw_os_error()));
-            skipped("Linux 6.16 for the epoch");
-        }
-    }
+    assert_eq!(notifier.expire_entry(ROOT, b"none").unwrap(), Notified::Unknown);
     known();
 }
 

@@ -1,0 +1,81 @@
+//! The state that is kept for a request from its arrival until its reply.
+
+use crate::fuse::Buffer;
+use crate::mount::buffers::Piece;
+use crate::mount::coherence::Tracked;
+use crate::mount::coherence::failed_writes::written_through;
+use crate::mount::control::status::Counted;
+use outrider_core::client::op::{Handle as OpenFile, Op, Request};
+
+/// A request in flight.
+#[derive(Debug)]
+pub(super) struct Pending {
+    /// The calling thread.
+    pub(super) pid: u32,
+    /// The state that its reply depends on.
+    pub(super) kind: RequestKind,
+    pub(super) tracked: Tracked,
+    /// It is a read that bypasses the page cache.
+    pub(super) is_direct_read: bool,
+    pub(super) signal: Signal,
+    /// Its latency timer. `None` for an access time update.
+    pub(super) timer: Option<Counted>,
+}
+
+impl Pending {
+    /// A request that does not affect the kernel's caches.
+    pub(super) fn new(pid: u32, kind: RequestKind, timer: Option<Counted>) -> Pending {
+        let tracked = Tracked::default();
+        Pending { pid, kind, tracked, is_direct_read: false, signal: Signal::None, timer }
+    }
+}
+
+/// The signal state of a request's thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Signal {
+    None,
+    Received,
+    /// The thread is being killed, so the request is cancelled.
+    Fatal,
+}
+
+#[derive(Debug)]
+pub(super) enum RequestKind {
+    /// No further state.
+    Plain,
+    /// A file lock request.
+    Lock,
+    /// A lookup, which may be revalidating a cached name.
+    Lookup,
+    /// An unlink, rmdir or rename.
+    RemovesName,
+    /// The kernel accepts a reply of at most this many bytes.
+    Sized(usize),
+    /// A read. It gets `buf` at its first transfer.
+    Read { at: u64, len: u32, buf: Option<Piece> },
+    /// A write. `base` is its file offset, once known. `data` is absent while an I/O worker has it.
+    /// `through` is its handle, unless it writes back a mapping.
+    Write { base: Option<u64>, data: Option<Buffer>, through: Option<OpenFile> },
+}
+
+impl RequestKind {
+    /// Classifies a request, and takes the data out of a write.
+    pub(super) fn of(request: &mut Request<Buffer>) -> RequestKind {
+        let Request { op, lent, .. } = request;
+        match op {
+            Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
+                RequestKind::Sized(lent.as_ref().map_or(0, |lent| lent.buf.len()))
+            }
+            Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
+                RequestKind::Read { at: *at, len: *len, buf: None }
+            }
+            Op::Write { .. } => {
+                let data = lent.take().map(|lent| lent.buf.cut(lent.len));
+                RequestKind::Write { base: None, data, through: written_through(op) }
+            }
+            Op::Lookup { .. } => RequestKind::Lookup,
+            Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => RequestKind::RemovesName,
+            _ => RequestKind::Plain,
+        }
+    }
+}

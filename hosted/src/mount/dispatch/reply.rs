@@ -1,0 +1,102 @@
+//! Completion of a request, and its reply to the kernel.
+
+use super::pending::{Pending, RequestKind, Signal};
+use super::{CoreHandle, FrontEnd};
+use crate::fuse::Replies;
+use crate::mount::buffers::Piece;
+use crate::mount::coherence::Outcome;
+use crate::mount::io::transfer::block_start;
+use crate::sync::locked;
+use outrider_core::client::op::{Lent, OpError, Reply, RequestId, Valid};
+use std::io::IoSlice;
+
+impl<H: CoreHandle> FrontEnd<H> {
+    /// Completes a request with an error, which the kernel does not cache.
+    pub(super) fn fail(&self, id: RequestId, error: OpError, lent: Option<Lent<Piece>>) {
+        self.complete(id, Err(error), lent, Valid::default());
+    }
+
+    /// Completes a request with the core's result.
+    pub(super) fn complete(
+        &self,
+        id: RequestId,
+        result: Result<Reply, OpError>,
+        lent: Option<Lent<Piece>>,
+        valid: Valid,
+    ) {
+        let pending = locked(&self.pending).remove(&id);
+        if self.atimes.finish(id) {
+            // An access time update has no caller. As on other file systems, its failure fails no
+            // read.
+            return;
+        }
+        if pending.as_ref().is_some_and(|pending| pending.signal == Signal::Received) {
+            self.interrupts.remove(id);
+        }
+        match pending {
+            Some(pending) => self.send_reply(id, pending, result, lent, valid),
+            None => lent.into_iter().for_each(|lent| self.release_buffer(lent.buf)),
+        }
+    }
+
+    /// Records a reply with the coherence module, writes it, and frees the request's buffer.
+    fn send_reply(
+        &self,
+        id: RequestId,
+        mut pending: Pending,
+        result: Result<Reply, OpError>,
+        lent: Option<Lent<Piece>>,
+        valid: Valid,
+    ) {
+        if let Some(timer) = &pending.timer {
+            self.stats.note_answer(timer);
+        }
+        if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
+            let result = result.map_err(|error| self.kernel_error(error, &pending));
+            let tracked = std::mem::take(&mut pending.tracked);
+            let bytes = lent.as_ref().map_or(&[][..], |lent| &lent.buf[..lent.len]);
+            let outcome = Outcome { result: &result, listing: bytes, valid };
+            let (policy, request) = (kernel.page_policy(), (id, &tracked));
+            let actions =
+                self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
+                    caching.into_iter().for_each(|caching| replies.open_with(id, caching));
+                    self.write_reply(replies, id, result, bytes, pending.kind, valid);
+                });
+            // Performed here, each request of a file's queue would nest the next one's call.
+            actions.into_iter().for_each(|action| self.defer(action));
+        }
+        if let Some(lent) = lent {
+            self.release_buffer(lent.buf);
+        }
+    }
+
+    /// Writes a reply to the kernel, and frees the buffer of a read.
+    fn write_reply(
+        &self,
+        replies: &Replies,
+        id: RequestId,
+        result: Result<Reply, OpError>,
+        bytes: &[u8],
+        kind: RequestKind,
+        valid: &Valid,
+    ) {
+        // A reply fails only after the connection has ended, when the kernel has dropped its state.
+        let _ = match (kind, result) {
+            (RequestKind::Read { at, buf, .. }, Ok(Reply::Count(count))) => {
+                let skip = (at - block_start(at)) as usize;
+                let data = buf.as_deref().and_then(|buf| buf.get(skip..skip + count as usize));
+                let delivery = replies.reply_data(id, &[IoSlice::new(data.unwrap_or_default())]);
+                buf.into_iter().for_each(|buf| self.release_buffer(buf));
+                delivery
+            }
+            (RequestKind::Read { buf, .. }, result) => {
+                buf.into_iter().for_each(|buf| self.release_buffer(buf));
+                replies.reply(id, result, &[])
+            }
+            (RequestKind::Sized(max), Ok(Reply::Bytes)) if bytes.len() > max => {
+                replies.reply(id, Err(OpError::Range), &[])
+            }
+            (_, result) => replies.reply_for(id, result, bytes, valid),
+        };
+    }
+}
