@@ -34,7 +34,7 @@ use super::io::transfer::DataDevice;
 use super::io::workers::Movers;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
-use admission::{Queue, Waiting};
+use admission::Queue;
 use outrider_core::client::op::{Answer, Op, OpError, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::Want;
@@ -329,7 +329,7 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
         let (pid, is_lock) = match locked(&self.pending).get_mut(&id) {
             Some(pending) => {
                 pending.signal = Signal::Received;
-                (pending.pid, matches!(pending.what, RequestKind::Lock))
+                (pending.pid, matches!(pending.kind, RequestKind::Lock))
             }
             None => return false,
         };

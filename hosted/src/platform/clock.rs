@@ -1,10 +1,25 @@
 //! Time and entropy from Linux.
 
-use crate::platform::pause::missed;
 use outrider_hal::{Clock, Entropy, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
 use std::io::{self, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+static PAUSED_NANOS: AtomicU64 = AtomicU64::new(0);
+
+/// The total time for which this machine has been paused since detection started.
+#[must_use]
+pub fn paused_time() -> Duration {
+    Duration::from_nanos(PAUSED_NANOS.load(Ordering::Relaxed))
+}
+
+/// Advances [`BootClock`] by the length of a pause.
+pub(super) fn add_paused_time(pause: Duration) {
+    let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
+    PAUSED_NANOS.fetch_add(nanos, Ordering::Relaxed);
+}
 
 /// `CLOCK_BOOTTIME`, which advances during suspend, so a lease that expired meanwhile is seen as
 /// expired. Time lost to a hypervisor pause is added once it is [detected](crate::platform::pause).
@@ -15,7 +30,7 @@ impl Clock for BootClock {
     fn now(&mut self) -> Instant {
         let now = clock_gettime(ClockId::Boottime);
         let seconds = now.tv_sec.cast_unsigned();
-        Instant(seconds * 1_000_000_000 + now.tv_nsec.cast_unsigned()).plus(missed())
+        Instant(seconds * 1_000_000_000 + now.tv_nsec.cast_unsigned()).plus(paused_time())
     }
 }
 

@@ -10,12 +10,12 @@
 //! * A difference below 2 s is ignored: the real-time clock has a resolution of one
 //!   second, and either clock may be adjusted slightly.
 
-use crate::sys::report::tell;
+use crate::platform::clock::add_paused_time;
+use crate::sys::log::notice;
 use rustix::time::{ClockId, DynamicClockId, clock_gettime, clock_gettime_dynamic};
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -25,14 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The `clock_name` of hypervisors' PTP devices.
 const HYPERVISORS: [&str; 2] = ["KVM virtual PTP", "hyperv"];
-
-static PAUSED_NANOS: AtomicU64 = AtomicU64::new(0);
-
-/// The total time for which this machine has been paused since detection started.
-#[must_use]
-pub fn missed() -> Duration {
-    Duration::from_nanos(PAUSED_NANOS.load(Ordering::Relaxed))
-}
 
 /// Starts pause detection. Returns false in a virtual machine without a suitable clock.
 ///
@@ -53,8 +45,7 @@ fn spawn_detector() -> io::Result<bool> {
             let guest = since_boot();
             if let Some(host) = host.now() {
                 let missed = last.map_or(Duration::ZERO, |last| pause_since(last, guest, host));
-                let nanos = u64::try_from(missed.as_nanos()).unwrap_or(u64::MAX);
-                PAUSED_NANOS.fetch_add(nanos, Ordering::Relaxed);
+                add_paused_time(missed);
                 last = Some((guest, host));
             }
             thread::sleep(POLL_INTERVAL);
@@ -71,9 +62,9 @@ fn spawn_detector() -> io::Result<bool> {
 /// If the thread cannot be started.
 pub fn watch_or_tell() -> io::Result<()> {
     if !spawn_detector()? {
-        tell(
-            "this virtual machine has no clock that keeps running while it is paused (ptp_kvm, or a \
-             real-time clock); do not pause it while it uses a volume",
+        notice(
+            "this virtual machine has no clock that keeps running while it is paused (ptp_kvm, or \
+             a real-time clock); do not pause it while it uses a volume",
         );
     }
     Ok(())

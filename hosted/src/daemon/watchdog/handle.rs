@@ -2,7 +2,7 @@
 
 use super::protocol::{ClientName, Message, Report};
 use outrider_hosted::fuse::Connection;
-use outrider_hosted::platform::pause::missed;
+use outrider_hosted::platform::clock::paused_time;
 use outrider_hosted::sys::log::pass_filter_to;
 use rustix::fs::OFlags;
 use std::io;
@@ -67,7 +67,7 @@ impl Watchdog {
 
     /// Sends the node's state, if it has changed.
     pub(crate) fn report(&mut self, report: Report) -> io::Result<()> {
-        let report = report.earlier(missed());
+        let report = report.earlier(paused_time());
         if report != self.last_report {
             self.send(Message::Report(report))?;
             self.last_report = report;

@@ -32,7 +32,8 @@ pub const STATFS_XATTR: &str = "outrider.statfs";
 /// and write-only operations, and the count of waiters. Privileged callers only.
 pub const LOCKS_XATTR: &str = "outrider.locks.";
 /// Prefix of the list of this host's file locks; the number of locks to skip follows it. Each line
-/// has the inode, system call, kind, first byte, last byte (`-` for EOF) and process. Privileged callers only.
+/// has the inode, system call, kind, first byte, last byte (`-` for EOF) and process. Privileged
+/// callers only.
 pub const FILE_LOCKS_XATTR: &str = "outrider.file_locks.";
 /// The kernel's limit for an attribute value.
 const BYTES_MAX: usize = 65536;

@@ -541,7 +541,9 @@ mod tests {
             std::thread::scope(|scope| {
                 let (sender, receiver) = channel();
                 let (ring, ring_sender) = (&pool, sender.clone());
-                scope.spawn(move || ring.run_ring(|_, data, end| ring_sender.send((data, end)).unwrap()));
+                scope.spawn(move || {
+                    ring.run_ring(|_, data, end| ring_sender.send((data, end)).unwrap());
+                });
                 for _ in 0..3 {
                     let (sender, pool) = (sender.clone(), &pool);
                     scope.spawn(move || {
