@@ -1,21 +1,16 @@
-//! Free space: which extents of the volume belong to nobody.
+//! The free space allocator: the extents of the volume that have no owner.
 //!
 //! # Invariants
 //!
-//! * Two trees hold the same extents: one by last block, one by length. Each change is planned and
-//!   applied to both at once, so they can't differ.
-//! * Free extents are disjoint and never touch: what is given back is joined with its neighbours.
-//! * [`free_blocks`](FreeSpace::free_blocks) is changed in the same apply as the trees, and nowhere
-//!   else.
-//! * Giving back what is free already is found out when it is planned, and changes nothing. So is a
-//!   count that a root got wrong, as soon as it can't be: a volume that says more than it has, or
-//!   less than nothing, is not written any more.
+//! * `by_block` (keyed by last block) and `by_length` hold the same extents. Each change is planned
+//!   for both and applied to both at once.
+//! * Free extents are disjoint and never adjacent: a freed extent is merged with its neighbours.
+//! * [`free_blocks`](FreeSpace::free_blocks) changes only in the same apply step as the trees.
+//! * A double free is detected during planning and changes nothing. The same holds for a wrong
+//!   count in the root, once it would exceed `volume_blocks` or drop below zero.
 //!
-//! A plan takes one extent or gives one, because the second of two might have to change what the
-//! first will have made.
-//!
-//! What this module deliberately doesn't know: who space goes to and comes from, and how much must
-//! be kept back.
+//! A plan allocates or frees a single extent, because a second one could depend on the result of
+//! the first.
 
 use crate::block::{Cache, Pins, Plan, Reservation};
 use crate::btree::{Edit, Tree, TreeKind};
@@ -27,9 +22,9 @@ use crate::format::root::RootBlock;
 use core::convert::Infallible;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Kind of the nodes of the tree by address.
+/// Node kind of the tree by address.
 pub const BY_BLOCK: TreeKind = TreeKind(1);
-/// Kind of the nodes of the tree by length.
+/// Node kind of the tree by length.
 pub const BY_LENGTH: TreeKind = TreeKind(2);
 
 /// The free extents of a volume.
@@ -41,18 +36,18 @@ pub struct FreeSpace {
     volume_blocks: u64,
 }
 
-/// What is planned: some extents give way to others. The plan and the update of both trees come
-/// from it, through one walk.
+/// A planned change that replaces some free extents with others. One walk over it drives both the
+/// plan and the update of both trees.
 #[derive(Debug, Clone, Copy)]
 pub struct Replacement {
-    gone: [Option<Extent>; 2],
+    old: [Option<Extent>; 2],
     new: [Option<Extent>; 2],
-    /// Free blocks there are afterwards.
+    /// The number of free blocks after the change.
     free_blocks: u64,
 }
 
 impl FreeSpace {
-    /// No free space, in a volume of this many blocks.
+    /// Empty free space for a volume of `volume_blocks`.
     #[must_use]
     pub fn empty(volume_blocks: u64) -> FreeSpace {
         FreeSpace {
@@ -63,7 +58,7 @@ impl FreeSpace {
         }
     }
 
-    /// The free space that a root leads to.
+    /// Opens the free space that `root` references.
     pub fn open(root: &RootBlock, volume_blocks: u64) -> Result<FreeSpace, Corruption> {
         Ok(FreeSpace {
             by_block: Tree::open(BY_BLOCK, &root.free_by_block)?,
@@ -73,7 +68,7 @@ impl FreeSpace {
         })
     }
 
-    /// Enters it into a root.
+    /// Stores the tree roots and the count in `root`.
     pub fn store(&self, root: &mut RootBlock) {
         root.free_by_block = self.by_block.root();
         root.free_by_length = self.by_length.root();
@@ -86,14 +81,14 @@ impl FreeSpace {
         self.free_blocks
     }
 
-    /// Blocks of the volume.
+    /// The size of the volume in blocks.
     #[must_use]
     pub fn volume_blocks(&self) -> u64 {
         self.volume_blocks
     }
 
-    /// The shortest free extent of at least this many blocks, or, if there is none, the longest.
-    /// None: nothing is free.
+    /// The shortest free extent of at least `blocks`, or the longest if none is large enough.
+    /// `None` if no space is free.
     pub fn find(
         &self,
         blocks: u64,
@@ -162,7 +157,7 @@ impl FreeSpace {
         Ok(key.extent(self.volume_blocks).map_err(corrupt)?)
     }
 
-    /// The free extent that holds this block, or else the next one.
+    /// The free extent that contains `blkno`, or else the next one.
     pub fn find_at(
         &self,
         blkno: BlockNo,
@@ -179,7 +174,7 @@ impl FreeSpace {
         Ok(Some(extent(key.last, length, self.volume_blocks).map_err(corrupt)?))
     }
 
-    /// Plans to take `part` out of the free extent `whole`, as it was found in this run.
+    /// Plans to allocate `part` of the free extent `whole`, which was found in the same attempt.
     pub fn plan_take(
         &mut self,
         whole: Extent,
@@ -193,17 +188,17 @@ impl FreeSpace {
         let free_blocks = free_blocks.ok_or_else(|| self.miscounted())?;
         let (left, right) = whole.without(&part);
         let new = [left, right].map(|rest| (!rest.is_empty()).then_some(rest));
-        self.plan(Replacement { gone: [Some(whole), None], new, free_blocks }, plan, cache, pins)
+        self.plan(Replacement { old: [Some(whole), None], new, free_blocks }, plan, cache, pins)
     }
 
-    /// There are more free blocks than their count says, or fewer.
+    /// The error for a `free_blocks` that disagrees with the trees.
     fn miscounted(&self) -> Stop {
         let blkno = self.by_block.root().node.blkno();
         Error::Corrupt { blkno, what: Corruption::Value }.into()
     }
 
-    /// Plans to give an extent back. [`Error::Exists`]: some of it is free already, or it can't be
-    /// an extent of the volume.
+    /// Plans to free an extent. Fails with [`Error::Exists`] if part of it is already free, or if
+    /// it lies outside the volume.
     pub fn plan_give(
         &mut self,
         extent: Extent,
@@ -214,7 +209,7 @@ impl FreeSpace {
         if !extent.is_inside(self.volume_blocks) {
             return Err(Error::Exists.into());
         }
-        // What ends just before the extent, or at its first block or later.
+        // Finds the first extent that ends directly before this one, or later.
         let probe = BlockNo(extent.start().0 - 1);
         let mut next = self.find_at(probe, cache, pins)?;
         let before = next.filter(|found| found.end() == extent.start());
@@ -231,7 +226,7 @@ impl FreeSpace {
         let after = next.filter(|next| next.start() == extent.end());
         let start = before.map_or(extent.start(), |before| before.start());
         let joined = Extent::between(start, after.map_or(extent.end(), |after| after.end()));
-        let change = Replacement { gone: [before, after], new: [Some(joined), None], free_blocks };
+        let change = Replacement { old: [before, after], new: [Some(joined), None], free_blocks };
         self.plan(change, plan, cache, pins)
     }
 
@@ -246,7 +241,7 @@ impl FreeSpace {
         Ok(change)
     }
 
-    /// Makes what was planned.
+    /// Applies a planned change.
     pub fn make(&mut self, change: &Replacement, update: &mut Reservation, cache: &mut Cache<'_>) {
         let Ok(()) = self.walk(change, |tree, key, edit| {
             tree.edit(key, edit, update, cache);
@@ -255,18 +250,18 @@ impl FreeSpace {
         self.free_blocks = change.free_blocks;
     }
 
-    /// Does this with each key that a change concerns, in its tree.
+    /// Calls `each` with the tree, key and edit of every key that the change affects.
     fn walk<E>(
         &mut self,
         change: &Replacement,
         mut each: impl FnMut(&mut Tree, &[u8], &Edit<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let new = change.new.iter().flatten();
-        for gone in change.gone.iter().flatten() {
-            each(&mut self.by_length, LengthKey::of(gone).as_bytes(), &Edit::Delete)?;
-            // By address an extent is known by its last block: the same key may get a new value.
-            if new.clone().all(|new| new.end() != gone.end()) {
-                each(&mut self.by_block, BlockKey::of(gone).as_bytes(), &Edit::Delete)?;
+        for old in change.old.iter().flatten() {
+            each(&mut self.by_length, LengthKey::of(old).as_bytes(), &Edit::Delete)?;
+            // `by_block` is keyed by the last block, so an existing key may just get a new value.
+            if new.clone().all(|new| new.end() != old.end()) {
+                each(&mut self.by_block, BlockKey::of(old).as_bytes(), &Edit::Delete)?;
             }
         }
         for new in new {

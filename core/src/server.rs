@@ -1,42 +1,40 @@
-//! The metadata server: a voter that, while it is elected, carries out what mounts ask.
+//! The metadata server: a voter that serves clients' requests while it is the leader.
 //!
 //! ```text
 //!              Elected            root found       first commit           records read
-//!   Following --------> Loading -----------> TakingOver -------> Reading -----------> Serving
+//!   Following --------> Loading -----------> TakingOver ---> LoadingClients --------> Serving
 //!       ^                  |                     |    confirmed     |                    |
 //!       |                  +---------------------+------------------+--------------------+
 //!       |                         deposed, or anything failed       v
 //!       +-------------------------------------------------------- Ending
 //!                    all I/O has ended and is flushed: resign
 //!
-//!     stop() leads from anywhere through Ending, if there is a term to end; then the voter lets go
-//!     of its slot, and nothing begins any more.
+//!     stop() leads from any phase through Ending, if a term is in progress. The voter then
+//!     releases its slot, and no new term begins.
 //! ```
 //!
-//! What a mount asks goes one way through these files:
+//! A client's request passes through these modules:
 //!
 //! ```text
-//!   incoming --> run --> request/* --> (store) --> run: its commit, the answer
-//!         \----> locks, readers, orphans, reports, fence: what is answered from memory
+//!   net::incoming --> request::execute --> request::* --> store --> execute: commit, answer
+//!             \-----> locks, status, clients::fence: answered from memory
 //! ```
 //!
-//! `term` has what a leader knows, `members` its clients, `table` their requests, `timers` all that
-//! happens by itself, `jobs` what nobody asks for, and `merging` who merges runs.
+//! `term` holds the leader's per-term state, with one field for each of `clients`, `locks`,
+//! `request`, `compaction` and `status`. `net` holds the network state, which outlives terms.
 //!
 //! # Invariants
 //!
-//! * All that a term has in memory dies with it: requests are dropped unanswered, connections are
-//!   closed, and the next term starts from the disk.
-//! * Nothing is submitted for the store, nothing taken from a client and nothing answered unless
-//!   the voter says that the server may act, asked with the time of this very step.
-//! * What changes the volume is answered when the commit it joined is durable *and* a reading of
-//!   the claims that began after that shows no later leader. Nobody is admitted before that holds
-//!   for the first commit of the term. A request is refused because of a damaged block only after
-//!   such a reading, too.
-//! * It listens for as long as its voter takes part, whether it leads or not: whoever knocks is
-//!   heard, which stands in the voter's block, and whoever wants more is sent away.
-//!
-//! What this module deliberately doesn't know: sockets, the device, and the clock.
+//! * The in-memory state of a term ends with the term: requests are dropped unanswered, connections
+//!   are closed, and the next term starts from the device.
+//! * The server submits store I/O, accepts a client's message or answers only if `voter.may_act`
+//!   holds at the time of the current step.
+//! * A request that changes the volume is answered once its commit is durable *and* a claim check
+//!   that began afterwards shows no later leader. No client is admitted until that holds for the
+//!   first commit of the term. A refusal for a corrupt block also waits for such a check.
+//! * The server listens for as long as its voter takes part in elections, as leader or standby. It
+//!   answers reachability probes and publishes their count in its quorum block. A standby refuses
+//!   all other connections.
 
 mod clients;
 mod compaction;
@@ -69,7 +67,7 @@ use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::store::Store;
-use clients::eviction_epoch::Bulletins;
+use clients::eviction_epoch::EpochWriter;
 use events::Events;
 use heapless::Deque;
 use net::reach_probes::Knocks;
@@ -80,7 +78,7 @@ use timers::Timers;
 use trace::ServerTrace;
 use transfers::Transfers;
 
-/// Actions decided on and not yet given out.
+/// Capacity of the queue of actions that the driver has not polled.
 const ACTIONS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +88,7 @@ enum Phase {
     TakingOver(Term),
     Reading(Term),
     Serving(Term),
-    /// Until nothing is in flight, and all is flushed.
+    /// Waits until no I/O is in flight and all writes are flushed.
     Ending {
         is_flushed: bool,
     },
@@ -104,34 +102,34 @@ pub struct Server<'m> {
     store: Store<'m>,
     sessions: ServerSessions<'m>,
     phase: Phase,
-    /// What it knows while it leads.
+    /// The per-term state of the leader.
     office: Office<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
-    bulletins: Bulletins<'m>,
+    bulletins: EpochWriter<'m>,
     scratch: Option<&'m mut Scratch>,
     actions: Deque<Action<'m>, ACTIONS>,
-    /// Connections that had to make room.
+    /// Connections that were displaced or rejected, and must be closed.
     closes: Deque<StreamId, 16>,
     is_listening: bool,
     knocks: Knocks<'m>,
-    /// Whom the platform was asked to cut off, and has not answered for.
+    /// The client that the platform is fencing, until the platform reports the result.
     fencing: Option<ClientId>,
-    /// It was told to stop.
+    /// [`stop`](Self::stop) was called.
     is_stopping: bool,
-    /// It is to stop when nobody needs it.
+    /// [`leave`](Self::leave) was called.
     is_leaving: bool,
     events: Events,
     trace: ServerTrace<'m>,
-    /// Random bytes drawn.
+    /// The number of random challenges generated.
     draws: u64,
-    /// When it says so, a loan finds nothing to lend at first.
+    /// Fault injection: makes the first attempt of a loan find no space.
     chaos: Option<Chaos>,
     counters: Counters,
 }
 
 impl<'m> Server<'m> {
-    /// Carves a server of valid limits, or measures it.
+    /// Validates the limits and carves a server, or measures its memory.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
@@ -176,7 +174,7 @@ impl<'m> Server<'m> {
             office: Office::carve(arena, limits, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
-            bulletins: Bulletins::carve(arena)?,
+            bulletins: EpochWriter::carve(arena)?,
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             actions: Deque::new(),
             closes: Deque::new(),
@@ -193,12 +191,12 @@ impl<'m> Server<'m> {
         })
     }
 
-    /// Lets it ask mounts for what they don't need although there is space, from now on.
+    /// Enables fault injection: the server recalls unused loans even while space is free.
     pub fn inject(&mut self, chaos: Chaos) {
         self.chaos = Some(chaos);
     }
 
-    /// What it has done.
+    /// Statistics since the server started.
     #[must_use]
     pub fn counters(&self) -> Counters {
         let blocks = self.office.merger.blocks();
@@ -206,7 +204,7 @@ impl<'m> Server<'m> {
         Counters { merging, ..self.counters }
     }
 
-    /// The term in which it serves, if it does.
+    /// The term in which the server accepts clients, if any.
     #[must_use]
     pub fn serving(&self) -> Option<Term> {
         match self.phase {
@@ -219,7 +217,7 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// The newest root that is durable, and the number of the commit that was confirmed last.
+    /// The store, which has the newest durable root and the current commit.
     #[must_use]
     pub fn store(&self) -> &Store<'m> {
         &self.store
@@ -231,13 +229,13 @@ impl<'m> Server<'m> {
         &self.voter
     }
 
-    /// What has happened, oldest first.
+    /// Returns the oldest queued event.
     pub fn poll_event(&mut self) -> Option<ServerEvent> {
         self.events.pop()
     }
 
-    /// Ends its term, if it is in one, and lets go of its slot, which a later start then takes at
-    /// once. It [`is_over`](Self::is_over) when that is durable.
+    /// Ends the current term, if any, and releases the slot, so that a later start can take it at
+    /// once. [`is_over`](Self::is_over) returns true once the release is durable.
     pub fn stop(&mut self) {
         self.is_stopping = true;
         self.end_term();
@@ -246,14 +244,15 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// Whether it holds no office and nothing of the last one is in flight, its voter's own block
-    /// aside.
+    /// Whether the server is a standby with no I/O of its last term in flight, apart from writes of
+    /// its quorum block.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.phase == Phase::Following && self.transfers.in_flight == 0
     }
 
-    /// Whether it does nothing any more, for its last event's reason: it was stopped, or refused.
+    /// Whether the server has ended because it was stopped or refused. Its last event gives the
+    /// reason.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.voter.role(), quorum::Role::Stopped | quorum::Role::Refused(_))
@@ -265,7 +264,7 @@ impl<'m> Server<'m> {
         !matches!(self.phase, Phase::Following | Phase::Ending { .. })
     }
 
-    /// What a leader does in a step.
+    /// The leader's part of a step.
     fn step_office(&mut self, now: Instant) -> More {
         if self.serving().is_some() {
             self.step_evictions(now);
@@ -281,7 +280,7 @@ impl<'m> Server<'m> {
                 more[0] = More::Yes;
             }
         }
-        // What was answered goes into the buffers.
+        // Moves the answers into the send buffers.
         self.sessions.step(now);
         if more.contains(&More::Yes) { More::Yes } else { More::No }
     }
@@ -297,7 +296,7 @@ impl<'m> Node<'m> for Server<'m> {
             Event::Received { stream, len } => self.sessions.received(now, stream, len),
             Event::Sent { stream, len } => self.sessions.sent(stream, len),
             Event::Closed(stream) => self.sessions.closed(stream),
-            // It never connects.
+            // The server never opens connections.
             Event::Connected { .. } | Event::ConnectFailed { .. } => {}
         }
     }
@@ -325,7 +324,7 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let (voter, sessions) = (self.voter.poll_timeout(), self.sessions.poll_timeout());
-        let due = [voter, sessions, self.merging_timeout(), self.next_timer()];
+        let due = [voter, sessions, self.compaction_timeout(), self.next_timer()];
         due.into_iter().flatten().min()
     }
 

@@ -1,20 +1,20 @@
-//! The server's trees as one whole: what changes together, and how a commit makes a new version of
-//! them durable.
+//! The store: the server's trees, which change together, and the commits that make them durable.
 //!
-//! * [`trees`]: all the trees and counters that a root leads to.
-//! * [`edits`]: what a request changes in them, described once.
-//! * [`finalize`]: what a commit does last: it finds the space for the next one.
-//! * [`deferred_frees`]: what is kept from being used again, because somebody reads an older root.
-//! * [`loans`]: what a client is lent of one pool.
-//! * [`takeover`]: what a term does first: it puts out of use what others may still write.
-//! * [`fenced`]: which leaders of earlier rounds write nothing any more.
+//! * [`trees`]: the trees and counters that a root references.
+//! * [`edits`]: the description of a request's changes to them.
+//! * [`finalize`]: the last step of a commit, which finds the space for the next one.
+//! * [`deferred_frees`]: freed space that is withheld for readers of older roots.
+//! * [`loans`]: a client's loans from one pool.
+//! * [`reserves`]: the space that must stay free.
+//! * [`takeover`]: the first commit of a term, which quarantines what earlier leaders may write.
+//! * [`fenced`]: the leaders of earlier rounds that can no longer write.
 //!
 //! ```text
 //!   front (the open commit)
 //!                                      format()
 //!   Closed ---> Loading ---> Loaded    Closed ---> Formatting ---+
 //!                              |                                 v
-//!                              +---> TakingOver ---> Settling   Open
+//!                              +---> TakingOver --> Finalizing  Open
 //!                                take_over()          ^  |       ^ |
 //!                                                     |  v       | |
 //!                                                     | Writing -+ | all written: the tail starts
@@ -28,17 +28,15 @@
 //!
 //! # Invariants
 //!
-//! * Blocks are flushed before the root that refers to them is written, and the root before anyone
-//!   is told that it is durable.
-//! * The open commit writes only the reserve that the last root names, and nothing at all before
-//!   that root is durable and [`confirm`](Store::confirm)ed: that no later leader has claimed
-//!   office. Changes are made in memory meanwhile.
-//! * The first commit of a term writes only the takeover reserve of its round, or one whose round
-//!   is proven to be over.
-//! * Any error ends it: the store has [`failed`](Store::poll_event) and does nothing more. What it
-//!   has not confirmed may be durable or not; the next leader finds out.
-//!
-//! What this module deliberately doesn't know: who asks for changes, and how claims are read.
+//! * Blocks are flushed before the root that references them is written. The root is flushed before
+//!   `StoreEvent::Durable` is reported.
+//! * The open commit writes only to the reserve that the last root names. It writes nothing until
+//!   that root is durable and [`confirm`](Store::confirm)ed, which means that no later leader has a
+//!   claim. Until then its changes are in memory only.
+//! * The first commit of a term writes only to the takeover reserve of its round, or of a round
+//!   whose leader is fenced.
+//! * Any error is final: the store reports that it has [failed](Store::poll_event) and does nothing
+//!   more. An unconfirmed commit may or may not be durable; the next leader finds out.
 
 pub mod deferred_frees;
 pub mod edits;
@@ -76,28 +74,27 @@ use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest, Completion, Tag};
 const SEALS_PER_STEP: u32 = 16;
 /// Roots in the ring.
 const ROOTS: u64 = 2 * ROOT_PAIRS;
-/// How often a block of the ring is read that is neither blank nor a root.
+/// The number of times that a ring block is read if it is neither blank nor a valid root.
 const READS: u32 = 3;
 
-/// What has happened to the store.
+/// An event of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreEvent {
     /// The newest root has been found.
     Loaded,
     /// This commit is durable. Its answers wait for [`Store::confirm`].
     Durable(CommitNo),
-    /// The term that was to begin can't. The store must be loaded again.
+    /// The new term cannot begin. The store must be loaded again.
     Refused(TakeoverError),
-    /// It can't go on.
+    /// The store has failed permanently.
     Failed(Error),
 }
 
-/// Why a leader can't start.
+/// The reason why a leader cannot take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TakeoverError {
-    /// The newest root has no reserve for this round, nor one of a round whose leader is proven
-    /// gone; or the ring's pair of this round was last written by a leader that isn't. Another
-    /// round may do.
+    /// The newest root has no reserve for this round, nor for a round whose leader is fenced; or an
+    /// unfenced leader last wrote this round's pair of the ring. Another round may succeed.
     Round,
     /// The newest root is of this term or a later one.
     Late,
@@ -106,38 +103,38 @@ pub enum TakeoverError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Front {
     Closed,
-    Loading(RingReading),
+    Loading(RingScan),
     /// The newest root is known; no term has begun.
     Loaded,
-    /// Filling the commit with what a takeover changes.
+    /// Adding the takeover's changes to the commit.
     TakingOver,
-    /// Entering what is free on a new volume.
+    /// Adding the free space of a new volume.
     Formatting(Extent),
     Open,
-    Settling,
+    Finalizing,
     Writing,
     Failed,
 }
 
-/// Reading the ring of roots: some blocks of it, one bit each, once.
+/// One pass over the ring of roots. The masks have one bit for each block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct RingReading {
-    /// How many such readings there have been with this one.
+struct RingScan {
+    /// The number of this pass, from 1.
     number: u32,
     unsent: u64,
-    /// Found to be neither blank nor a root.
-    doubtful: u64,
+    /// Blocks that were neither blank nor a valid root.
+    invalid: u64,
 }
 
-impl RingReading {
-    const FIRST: RingReading = RingReading { number: 1, unsent: u64::MAX, doubtful: 0 };
+impl RingScan {
+    const FIRST: RingScan = RingScan { number: 1, unsent: u64::MAX, invalid: 0 };
 
-    /// The one that follows when this has ended, if one is needed. A torn root stays as it is; a
-    /// sound one that was garbled on the way doesn't, and nobody may go on from the one before it.
-    fn next(self) -> Option<RingReading> {
-        let RingReading { number, doubtful, .. } = self;
-        let needed = doubtful != 0 && number < READS;
-        needed.then_some(RingReading { number: number + 1, unsent: doubtful, doubtful: 0 })
+    /// The next pass, if one is needed. A torn root reads the same every time, but a valid one that
+    /// was corrupted in transit does not, and the leader must not continue from its predecessor.
+    fn next(self) -> Option<RingScan> {
+        let RingScan { number, invalid, .. } = self;
+        let needed = invalid != 0 && number < READS;
+        needed.then_some(RingScan { number: number + 1, unsent: invalid, invalid: 0 })
     }
 }
 
@@ -152,12 +149,11 @@ enum Tail {
 
 /// The trees of the volume, and their commits. See the module.
 pub struct Store<'m> {
-    /// The trees as the open commit has them. Change them only while it is
-    /// [open](Store::open_commit).
+    /// The trees as of the open commit. Change them only while it is [open](Store::open_commit).
     pub trees: Trees,
-    /// The cache that their nodes are in.
+    /// The cache of their nodes.
     pub cache: Cache<'m>,
-    /// What is kept for readers of older roots.
+    /// The frees that are deferred for readers of older roots.
     pub kept: Kept<'m>,
     volume: Super,
     front: Front,
@@ -171,15 +167,15 @@ pub struct Store<'m> {
     settling: Settling,
     /// See [`freed_blocks`](Self::freed_blocks).
     freed_blocks: u64,
-    /// Those who led before this term.
+    /// The leaders of earlier rounds.
     earlier: Earlier,
-    /// What the next commit may write, once this one's blocks are written.
+    /// The reserve of the next commit, usable once this commit's blocks are written.
     reserve: Reserve,
     takeover_job: TakeoverJob,
     commit_wanted: bool,
-    /// The last settling found nothing more to fill the reserve with.
+    /// The last finalization found no more space for the reserve.
     exhausted: bool,
-    /// The root of the commit that is being made durable, and where it goes.
+    /// The root of the commit that is being made durable. It is written to `root_blkno`.
     sealed: Option<Root>,
     root_blkno: BlockNo,
     root_buffer: Option<&'m mut Block>,
@@ -192,7 +188,7 @@ pub struct Store<'m> {
     event: Option<StoreEvent>,
 }
 
-/// A request of the store's own.
+/// An I/O request of the store itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wanted {
     Root,
@@ -205,7 +201,7 @@ const TAG_FLUSH: Tag = Tag(Cache::TAGS + 1);
 const TAG_RING: u64 = Cache::TAGS + 2;
 /// Tags of the store's requests lie below this.
 const TAGS: u64 = TAG_RING + ROOTS;
-/// Reads of the ring in flight.
+/// The maximum number of ring reads in flight.
 const RING_READS: u32 = 8;
 
 const _: () = assert!(ROOTS == u64::BITS as u64);
@@ -218,7 +214,7 @@ impl core::fmt::Debug for Store<'_> {
             .field("front", &self.front)
             .field("tail", &self.tail)
             .field("free_blocks", &self.trees.free.free_blocks())
-            .field("settling", &self.settling)
+            .field("finalizer", &self.settling)
             .finish_non_exhaustive()
     }
 }
@@ -269,10 +265,10 @@ impl<'m> Store<'m> {
         })
     }
 
-    /// Starts to look for the newest root.
+    /// Starts the search for the newest root.
     pub fn load(&mut self) {
         assert!(matches!(self.front, Front::Closed | Front::Loaded));
-        self.front = Front::Loading(RingReading::FIRST);
+        self.front = Front::Loading(RingScan::FIRST);
         self.root = None;
     }
 
@@ -294,20 +290,20 @@ impl<'m> Store<'m> {
         (self.front == Front::Open).then_some(self.commit)
     }
 
-    /// Begins a term on the root that was loaded. What leaders who are `gone` could have written is
-    /// free, and not quarantined.
-    pub fn take_over(&mut self, term: Term, gone: &Gone) -> Result<(), TakeoverError> {
+    /// Begins a term on the loaded root. Space that the `fenced` leaders could have written is
+    /// freed instead of quarantined.
+    pub fn take_over(&mut self, term: Term, fenced: &Gone) -> Result<(), TakeoverError> {
         assert!(self.front == Front::Loaded && self.tail == Tail::Idle);
         let root = self.root.as_ref().expect("loaded");
         if root.term() >= term {
             return Err(TakeoverError::Late);
         }
-        let used = usable_round(root, term, gone).ok_or(TakeoverError::Round)?;
-        let own = root.takeover(used).expect("it is usable");
+        let used = usable_round(root, term, fenced).ok_or(TakeoverError::Round)?;
+        let own = root.takeover(used).expect("usable_round checked it");
         self.commit = root.commit().next();
         self.takeover = shifted(root, term);
-        self.earlier = Earlier { than: term.round(), gone: gone.clone() };
-        self.takeover_job = TakeoverJob::begin(term, self.commit, gone.clone(), used);
+        self.earlier = Earlier { than: term.round(), gone: fenced.clone() };
+        self.takeover_job = TakeoverJob::begin(term, self.commit, fenced.clone(), used);
         self.term = term;
         if is_active(Mutant::TakeoverOutsideReserve) && root.term() != Term::NONE {
             let reserve = Reserve::from_slice(root.reserve()).expect("as many as in a root");
@@ -319,8 +315,8 @@ impl<'m> Store<'m> {
         Ok(())
     }
 
-    /// Begins the first commit of a new volume: all of it free but for the reserves. What mkfs adds
-    /// joins that commit once it is open.
+    /// Begins the first commit of a new volume, in which everything but the reserves is free. mkfs
+    /// adds its changes once that commit is open.
     pub fn format(&mut self) {
         assert!(self.front == Front::Closed);
         let mut next = FIRST_BLKNO;
@@ -362,13 +358,13 @@ impl<'m> Store<'m> {
         self.runnable = true;
     }
 
-    /// The commit that is under way. What its root leads to is freed by later ones, if ever.
+    /// The current commit. Only later commits can free what its root references.
     #[must_use]
     pub fn commit_now(&self) -> CommitNo {
         self.commit
     }
 
-    /// The last commit that has changed anything: with it all that the trees say is durable.
+    /// The last commit with a change. Once it is durable, so are the current contents of the trees.
     #[must_use]
     pub fn changed(&self) -> CommitNo {
         match self.cache.is_unchanged() {
@@ -377,18 +373,19 @@ impl<'m> Store<'m> {
         }
     }
 
-    /// Keeps what readers may come to, or nothing any more. `since` is
-    /// [`commit_now`](Self::commit_now), or was and has been kept from since then.
-    pub fn keep(&mut self, keeping: Option<Keeping>) {
-        assert!(keeping.is_none_or(|keeping| keeping.since <= self.commit));
-        self.kept.keep(keeping);
+    /// Sets the range that readers have pinned, or clears it. Its `since` must be
+    /// [`commit_now`](Self::commit_now), or a commit that has been pinned ever since it was
+    /// current.
+    pub fn keep(&mut self, pinned: Option<Keeping>) {
+        assert!(pinned.is_none_or(|pinned| pinned.since <= self.commit));
+        self.kept.keep(pinned);
         self.cache.space().keep_to(self.kept.version(self.commit));
     }
 
-    /// These leaders of earlier rounds are proven gone: what they might have written can be used.
-    pub fn earlier_gone(&mut self, gone: Gone) {
-        if gone != self.earlier.gone {
-            (self.earlier.gone, self.exhausted) = (gone, false);
+    /// Sets which leaders of earlier rounds are fenced. Their quarantined space can be reused.
+    pub fn earlier_gone(&mut self, fenced: Gone) {
+        if fenced != self.earlier.gone {
+            (self.earlier.gone, self.exhausted) = (fenced, false);
         }
     }
 
@@ -397,8 +394,8 @@ impl<'m> Store<'m> {
         self.commit_wanted = true;
     }
 
-    /// Whether the open commit should be ended although nobody asked for it: requests wait for the
-    /// next one, or the reserve is small.
+    /// Whether the open commit should be closed without a request: requests wait for the next one,
+    /// or the reserve is low.
     #[must_use]
     pub fn is_commit_wanted(&mut self) -> bool {
         self.front == Front::Open
@@ -406,8 +403,8 @@ impl<'m> Store<'m> {
                 || (self.cache.space().available() < RESERVE_MIN && !self.exhausted))
     }
 
-    /// No later leader had claimed office when this commit was durable: its changes may be
-    /// answered, and the next commit may be written.
+    /// Confirms that no later leader had a claim when this commit became durable. Its requests may
+    /// be answered, and the next commit may be written.
     pub fn confirm(&mut self, commit: CommitNo) {
         let durable = self.root.as_ref().is_some_and(|root| root.commit() == commit);
         assert!(self.tail == Tail::Durable && durable, "not the commit that is durable");
@@ -415,22 +412,22 @@ impl<'m> Store<'m> {
         self.runnable = true;
     }
 
-    /// Begins to describe what a request changes.
+    /// Begins the description of a request's changes.
     #[must_use]
     pub fn edits<'a>(&self) -> Edits<'a> {
-        // While no commit is open, nothing that is planned is made either.
+        // While no commit is open, no plan is applied.
         let commit = self.open_commit().unwrap_or(CommitNo(u64::MAX));
         let part = self.settling.lists().into();
         Edits::new(FreedKey { commit: commit.0.into(), part })
     }
 
-    /// Lists of freed extents that this commit has made so far.
+    /// The number of freed lists that this commit has created so far.
     #[must_use]
     pub fn freed_lists(&self) -> u32 {
         self.settling.lists()
     }
 
-    /// Makes all that was described since this run began, or nothing. The last that may stop.
+    /// Applies all edits or none. This is the last call of an attempt that may return `Stop`.
     pub fn make(&mut self, edits: &Edits<'_>, pins: &mut Pins<'_>) -> Result<(), Stop> {
         edits.make(&mut self.trees, &mut self.cache, pins)?;
         if let Some(lists) = edits.freed_lists() {
@@ -450,8 +447,8 @@ impl<'m> Store<'m> {
         self.freed_blocks
     }
 
-    /// Forgets the term and all it changed; what is durable is found again by [`load`](Self::load).
-    /// Every request must have been released, and nothing of the store's may be in flight.
+    /// Drops the term and its changes; [`load`](Self::load) finds the durable state again. Every
+    /// request must have been released, and no I/O of the store may be in flight.
     pub fn reset(&mut self) {
         let returned = self.root_buffer.is_some() && self.ring_buffers.iter().all(Option::is_some);
         assert!(returned && self.cache.in_flight() == 0, "a request is in flight");
@@ -470,12 +467,12 @@ impl<'m> Store<'m> {
         self.cache.space().keep_to(0);
     }
 
-    /// What has happened. Once it has failed it says nothing else.
+    /// Returns the pending event. No event follows a failure.
     pub fn poll_event(&mut self) -> Option<StoreEvent> {
         self.event.take()
     }
 
-    /// Does some work.
+    /// Does a bounded amount of work.
     pub fn step(&mut self) -> More {
         match self.front {
             Front::TakingOver if self.runnable => self.step_taking_over(),
@@ -483,10 +480,10 @@ impl<'m> Store<'m> {
             Front::Open if self.commit_wanted && self.tail == Tail::Idle => {
                 self.commit_wanted = false;
                 self.cache.close_commit();
-                (self.front, self.runnable) = (Front::Settling, true);
+                (self.front, self.runnable) = (Front::Finalizing, true);
                 More::Yes
             }
-            Front::Settling if self.runnable => self.step_settling(),
+            Front::Finalizing if self.runnable => self.step_finalizing(),
             Front::Writing => self.step_writing(),
             Front::Closed
             | Front::Loading(_)
@@ -494,12 +491,13 @@ impl<'m> Store<'m> {
             | Front::TakingOver
             | Front::Formatting(_)
             | Front::Open
-            | Front::Settling
+            | Front::Finalizing
             | Front::Failed => More::No,
         }
     }
 
-    /// A request to run again, as [`Cache::poll_wake`]; the store keeps its own to itself.
+    /// Returns a request to run again, as [`Cache::poll_wake`] does. Handles the store's own
+    /// request.
     pub fn poll_wake(&mut self) -> Option<RequestId> {
         loop {
             let woken = self.cache.poll_wake()?;
@@ -522,7 +520,7 @@ impl<'m> Store<'m> {
                     self.settling.taken = Vec::from_slice(&[rest]).expect("room for one");
                 }
                 self.cache.close_commit();
-                self.front = Front::Settling;
+                self.front = Front::Finalizing;
                 self.pins.restart();
                 More::Yes
             }
@@ -535,7 +533,7 @@ impl<'m> Store<'m> {
         }
     }
 
-    fn step_settling(&mut self) -> More {
+    fn step_finalizing(&mut self) -> More {
         let (trees, cache) = (&mut self.trees, &mut self.cache);
         let (pins, kept) = (&mut self.pins, &mut self.kept);
         match self.settling.run(self.commit, trees, cache, pins, kept, &self.earlier) {
@@ -576,8 +574,8 @@ impl<'m> Store<'m> {
         }
     }
 
-    /// Fixes what the root of this commit says. The trees may change again afterwards. A root that
-    /// nobody would accept comes of trees that contradict each other.
+    /// Builds and seals the root of this commit, after which the trees may change again. Fails if
+    /// the root would be invalid, which means that the trees are inconsistent.
     fn seal_root(&mut self, reserve: Reserve) -> Result<(), Corruption> {
         let mut fields = RootBlock::empty();
         self.trees.store(&mut fields);
@@ -643,7 +641,7 @@ impl<'m> Store<'m> {
         }
     }
 
-    /// Takes note of a finished request: one whose tag is below [`TAGS`](Self::TAGS).
+    /// Handles the completion of a request whose tag is below [`TAGS`](Self::TAGS).
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         if completion.tag.0 < Cache::TAGS {
             self.cache.handle_completion(completion);
@@ -686,7 +684,8 @@ impl<'m> Store<'m> {
 
     fn on_ring_read(&mut self, blkno: BlockNo, buffer: &'m mut Block, failed: Option<Error>) {
         let found = if let Some(error) = failed {
-            // A root that can't be read may be the newest: nobody may go on from an older one.
+            // An unreadable root may be the newest, so the leader must not continue from an older
+            // one.
             self.fail(error);
             None
         } else if buffer.0 == [0; BLOCK_BYTES] {
@@ -694,7 +693,7 @@ impl<'m> Store<'m> {
         } else {
             Some(Root::open(buffer, &self.volume.volume(), blkno, self.volume.blocks()))
         };
-        let is_doubtful = matches!(found, Some(Err(_)));
+        let is_invalid = matches!(found, Some(Err(_)));
         let newer = |found: &Root| self.root.as_ref().is_none_or(|best| found.rank() > best.rank());
         if let Some(found) = found.and_then(Result::ok).filter(newer) {
             self.root = Some(found);
@@ -702,7 +701,7 @@ impl<'m> Store<'m> {
         let slot = self.ring_buffers.iter_mut().find(|slot| slot.is_none());
         *slot.expect("as many slots as buffers") = Some(buffer);
         let Front::Loading(reading) = &mut self.front else { return };
-        reading.doubtful |= u64::from(is_doubtful) << (blkno.0 - ROOT_BLKNO.0);
+        reading.invalid |= u64::from(is_invalid) << (blkno.0 - ROOT_BLKNO.0);
         if reading.unsent == 0 && self.ring_buffers.iter().all(Option::is_some) {
             match reading.next() {
                 Some(next) => *reading = next,
@@ -727,7 +726,7 @@ impl<'m> Store<'m> {
     }
 }
 
-/// The takeover reserves that a root of this term goes on naming: those of the rounds after it.
+/// The takeover reserves that a root of this term inherits: those of the later rounds.
 fn shifted(root: &Root, term: Term) -> [u64; TAKEOVER_ROUNDS] {
     let mut takeover = [0; TAKEOVER_ROUNDS];
     for (round, start) in (term.round() + 1..).zip(&mut takeover) {
@@ -736,8 +735,8 @@ fn shifted(root: &Root, term: Term) -> [u64; TAKEOVER_ROUNDS] {
     takeover
 }
 
-/// Cuts takeover reserves for the rounds that have none off the end of an extent, as long as it
-/// stays large enough for a commit. What is left of it.
+/// Cuts takeover reserves for the rounds that have none from the end of an extent, as long as it
+/// stays large enough for a commit. Returns the remainder.
 fn name_rounds(taken: Extent, takeover: &mut [u64; TAKEOVER_ROUNDS]) -> Extent {
     let mut blocks = taken.len();
     for start in takeover.iter_mut().filter(|start| **start == 0) {

@@ -1,42 +1,38 @@
-//! Merging: who does it, and what clients are asked for.
+//! Compaction scheduling: the choice of an executor, and the requests to clients.
 //!
-//! * [`planner`]: what is merged, and when.
-//! * [`job`]: a compaction that a client was asked for.
-//! * [`remote`]: what a client does for the server.
-//! * [`local`]: the server's own merge.
-//! * [`budget`]: how large a merge may be.
-//! * [`reclaim`]: merging when a loan finds no space.
-//! * [`space`]: the space of a merge.
-//! * [`idle`]: when a volume is merged that is left alone.
+//! * [`planner`]: which runs are compacted, and when.
+//! * [`job`]: a compaction that was requested from a client.
+//! * [`remote`]: a client's compaction state.
+//! * [`local`]: compaction by the server itself.
+//! * [`budget`]: the size limit of a compaction.
+//! * [`reclaim`]: compaction when a loan finds no space.
+//! * [`space`]: the output space of a compaction.
+//! * [`idle`]: compaction of an idle volume.
 //!
-//! # Who merges
+//! # Executors
 //!
-//! A client that has said that it can, and how many at a time, which are two at the most; in turns.
-//! If no client can, the server does it by itself, one at a time; so it does while level 0 is far
-//! above its threshold, for then transactions wait for it. Moves, by which nothing is written, it
-//! makes itself. On a nearly full or fragmented volume only the server merges.
+//! Compactions go round-robin to the clients that have announced that they accept them, at most two
+//! at a time for each. The server compacts by itself, one job at a time, if no client can, or while
+//! level 0 is so far above its threshold that transactions are throttled. It also performs trivial
+//! moves, which write nothing. On a nearly full or fragmented volume only the server compacts.
 //!
-//! # Whose the space is
+//! # Ownership of output space
 //!
-//! Output space is lent: from before the client is asked it stands in the tree of loans under the
-//! client's number, in a list of its own for each of the two places. What becomes of it is in the
-//! hands of whoever knows that the client writes no more:
+//! Output space is a loan. Before the request is sent, it is recorded in the loan tree under the
+//! client's id, in a separate list for each of the client's two job slots. It is released only when
+//! the client is known to have stopped writing to it:
 //!
-//! * The client, by its result or its error.
-//! * The client, welcomed by another server, by saying that nothing from before is under way. Until
-//!   it has said so it is asked for nothing: so all lists that stand under its number then are from
-//!   before.
-//! * Its farewell or its eviction, like everything else that it was lent.
+//! * The client reports its result or an error.
+//! * The client, welcomed by another server, reports that it has no compaction in progress. It gets
+//!   no request before that, so all lists under its id are then left over from earlier terms.
+//! * The client sends its farewell or is evicted, which ends all its loans.
 //!
-//! Nobody else: when a client has not been heard for a while its runs are given to another, but its
-//! space stays its own.
+//! In particular, the inputs of an unresponsive client are reassigned, but it keeps the space.
 //!
 //! # Invariants
 //!
-//! * A client is asked when the space, its number and all inputs are durable: the inputs were there
-//!   when they were chosen, and the space was taken after that.
-//!
-//! What this module deliberately doesn't know: how runs are merged.
+//! * A request is sent only when the space, the job id and all inputs are durable: the inputs were
+//!   durable when they were picked, and the space was allocated after that.
 
 pub(super) mod budget;
 mod idle;
@@ -67,11 +63,11 @@ use planner::{Executor, Next};
 use remote::Space;
 
 impl Server<'_> {
-    /// Chooses what is to be merged when something is due, and looks after what clients do.
+    /// Supervises the remote compactions, and starts the picker when a compaction is due.
     pub(super) fn begin_compactions(&mut self, now: Instant) {
-        self.drop_lost(now);
-        self.begin_giving_back(now);
-        self.begin_doubted();
+        self.abandon_overdue(now);
+        self.free_unstarted_space(now);
+        self.begin_local_retry();
         let executor = self.executor(now);
         self.office.planner.is_manned = executor.is_some();
         let Some(aim) = self.office.planner.due(now, &self.store, self.office.merger.inputs())
@@ -82,7 +78,7 @@ impl Server<'_> {
             && !self.office.course.entering.is_over
             && !self.store.trees.freed.is_empty()
         {
-            // The inputs of the last merge are the space for the next.
+            // The inputs of the last compaction, once free, are the space for the next.
             return self.office.planner.defer(now);
         }
         if let Some(executor) = executor
@@ -97,8 +93,9 @@ impl Server<'_> {
         }
     }
 
-    /// Begins to merge what a client couldn't. Without room for that it will be chosen again.
-    fn begin_doubted(&mut self) {
+    /// Retries locally a compaction that a client failed. If the request table is full, the runs
+    /// are picked again later.
+    fn begin_local_retry(&mut self) {
         if self.office.merger.is_resting()
             && let Some(choice) = self.office.planner.take_doubted()
             && let Ok(index) = self.office.table.begin(Work::Merge, ClientId(0))
@@ -107,8 +104,8 @@ impl Server<'_> {
         }
     }
 
-    /// Who merges what is chosen next: a client in turn, or the server if none can, or if level 0
-    /// is crowded.
+    /// The executor of the next compaction: the next client in round-robin order, or the server if
+    /// no client can compact or level 0 is at its limit.
     fn executor(&self, now: Instant) -> Option<Executor> {
         let willing = |member: &&Member| {
             member.standing == Standing::Mounted
@@ -136,8 +133,8 @@ impl Server<'_> {
         next.map(|(client, place)| Executor::Client(client, place)).or(own)
     }
 
-    /// Counts no more on those who have not been heard of.
-    fn drop_lost(&mut self, now: Instant) {
+    /// Abandons the jobs of clients that are disconnected or overdue.
+    fn abandon_overdue(&mut self, now: Instant) {
         for at in 0..self.office.planner.jobs.len() {
             let client = self.office.planner.jobs[at].client;
             let session = self.sessions.find(client);
@@ -155,8 +152,8 @@ impl Server<'_> {
         }
     }
 
-    /// Begins to give back what clients have not begun to use.
-    fn begin_giving_back(&mut self, now: Instant) {
+    /// Begins to free the output space of jobs that clients have not started.
+    fn free_unstarted_space(&mut self, now: Instant) {
         for at in 0..self.office.members.all().len() {
             let Member { client, standing, helper, .. } = self.office.members.all()[at];
             let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
@@ -164,15 +161,15 @@ impl Server<'_> {
                 && let Some(place) = helper.spaces.iter().position(due)
                 && self.office.table.begin(Work::GiveBack { place: place as u8 }, client).is_ok()
             {
-                // Tried again if it fails.
+                // Retried if it fails.
                 self.office.members.all_mut()[at].helper.spaces[place] =
                     Space::Back(now.plus(MERGE_RETRY));
             }
         }
     }
 
-    /// When something is due that nothing comes in for.
-    pub(super) fn merging_timeout(&self) -> Option<Instant> {
+    /// The time of the next compaction timeout.
+    pub(super) fn compaction_timeout(&self) -> Option<Instant> {
         let spaces = self.office.members.all().iter().flat_map(|member| member.helper.spaces);
         let back = spaces.filter_map(|space| match space {
             Space::Back(from) => Some(from),
@@ -181,7 +178,7 @@ impl Server<'_> {
         back.chain(self.office.planner.poll_timeout()).min()
     }
 
-    /// What the server's own merge has done is durable.
+    /// Called when a step of the local compaction is durable.
     pub(super) fn on_merged(&mut self, now: Instant, index: usize) {
         let error = match self.office.merger.on_durable() {
             Outcome::GoesOn => return self.office.table.ready(index),
@@ -198,7 +195,7 @@ impl Server<'_> {
         }
     }
 
-    /// What was chosen can be merged.
+    /// Called when the planner has finished. Starts the compaction that it picked, if any.
     pub(super) fn on_planned(&mut self, now: Instant) {
         match self.office.planner.on_durable(now) {
             Next::Nothing => {}
@@ -208,11 +205,11 @@ impl Server<'_> {
                     self.office.merger.begin(index, planner.choice(), planner.placement);
                 }
             }
-            Next::Ask(client, place) => self.ask(now, client, place),
+            Next::Ask(client, place) => self.request_remote(now, client, place),
         }
     }
 
-    fn ask(&mut self, now: Instant, client: ClientId, place: u8) {
+    fn request_remote(&mut self, now: Instant, client: ClientId, place: u8) {
         let session = self.sessions.find(client);
         let name = session.and_then(|session| self.send_choice(session));
         let id = self.office.planner.id;
@@ -220,7 +217,7 @@ impl Server<'_> {
         let space = &mut member.helper.spaces[usize::from(place)];
         let free = self.office.planner.jobs.iter().position(|job| job.choice.is_none());
         let (Some(name), Some(free)) = (name, free) else {
-            // It has not been asked.
+            // The request was not sent.
             *space = Space::Back(now);
             return;
         };
@@ -247,7 +244,7 @@ impl Server<'_> {
         self.sessions.request(session, &ServerRequest::Compact(compact)).ok()
     }
 
-    /// A client has begun, or has not.
+    /// Handles a client's acceptance or refusal of a compaction request.
     pub(super) fn on_compact_answer(
         &mut self,
         now: Instant,
@@ -276,9 +273,9 @@ impl Server<'_> {
         }
     }
 
-    /// A client is gone, or says that it compacts nothing: it is asked for nothing more, and what
-    /// it was asked for is given to others. What it was lent is another's business. How many
-    /// compactions it may have been at work on.
+    /// Called when a client is removed, or reports that it has no compaction in progress. The
+    /// client gets no more requests, and its inputs become available to others. The caller releases
+    /// its output space. Returns the number of compactions that it may have been running.
     pub(super) fn forget_compactions(&mut self, client: ClientId) -> u64 {
         self.office.planner.forget(client);
         let Some(member) = self.office.members.find(client) else { return 0 };

@@ -1,6 +1,4 @@
-//! What a server is told at its start, and why it can't be made.
-//!
-//! What this module deliberately doesn't know: what the server makes of it.
+//! The server's configuration and start errors.
 
 use super::LimitsError;
 use crate::arena::ArenaFull;
@@ -10,23 +8,24 @@ use crate::{net, quorum};
 use core::time::Duration;
 use outrider_hal::Endpoint;
 
-/// How long the server waits for things.
+/// The server's delays and timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerTiming {
-    /// A commit is begun this long after the first request joined it.
+    /// Group commit delay: a commit starts this long after the first request joined it.
     pub gather: Duration,
-    /// Or this long after the first change that nobody waits for.
+    /// A commit starts this long after the first background change, for which no request waits.
     pub tidy: Duration,
-    /// An endpoint that can't be listened at is tried again after this.
+    /// Retry interval after listening on the endpoint failed.
     pub listen_retry: Duration,
-    /// A flush that failed while a term ends is tried again after this.
+    /// Retry interval for the last flush of a term.
     pub flush_retry: Duration,
-    /// A client that is not heard for so long, while it could be, is evicted.
+    /// The recovery window: a client that is unresponsive for this long, while the leader listens,
+    /// is evicted.
     pub recovery: Duration,
-    /// What an evicted client has submitted before has happened by then, or never will: its locks
-    /// on file ranges are given to others.
+    /// The I/O lifetime: after this time, an evicted client's submitted writes have completed or
+    /// never will, so its locks on file ranges are released.
     pub io_lifetime: Duration,
-    /// A reader of an older root that is not heard for so long loses its pin.
+    /// The lease of a pin on an older root.
     pub pin: Duration,
 }
 
@@ -42,7 +41,7 @@ impl ServerTiming {
         pin: Duration::from_secs(15),
     };
 
-    /// For a volume, as its super block says.
+    /// The timing that a volume's super block specifies.
     #[must_use]
     pub fn of(volume: &Super) -> ServerTiming {
         let limits = &volume.fields().limits;
@@ -54,38 +53,38 @@ impl ServerTiming {
     }
 }
 
-/// What a server is told at its start.
+/// The server's configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerConfig {
-    /// The volume, verified.
+    /// The verified super block.
     pub volume: Super,
-    /// The slot it votes and listens in.
+    /// The server's quorum slot.
     pub slot: Slot,
-    /// Where it listens, if not where the volume tells others to connect: when something between
-    /// forwards connections.
+    /// The address to listen on, if it differs from the slot's address because connections are
+    /// forwarded.
     pub listen: Option<Endpoint>,
-    /// Who it is.
+    /// The identity of this server instance.
     pub identity: quorum::Identity,
-    /// The election's constants.
+    /// Election timing.
     pub quorum: quorum::Timing,
-    /// Those of connections.
+    /// Connection timing.
     pub net: net::Timing,
-    /// Its own.
+    /// The server's own timing.
     pub timing: ServerTiming,
-    /// Random: what it challenges clients with is made from this.
+    /// The random seed of the challenges sent to clients.
     pub secret: [u8; 32],
 }
 
-/// Why a server can't be made.
+/// The reason why a server cannot be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartError {
     /// The memory is too small.
     Memory,
-    /// The limits don't hold.
+    /// The limits are invalid.
     Limits(LimitsError),
-    /// The volume has no voter in this slot, or the constants don't fit together.
+    /// The volume has no voter in this slot, or the election timing is inconsistent.
     Voter(quorum::ConfigError),
-    /// The volume can't be written by this code.
+    /// This version cannot write the volume.
     ReadOnly,
 }
 

@@ -1,77 +1,77 @@
-//! What a server has done since it started, for status and tests.
+//! Statistics since the server started, for status and tests.
 
-/// What has been merged since a server started, for status and tests.
+/// Compaction statistics since the server started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MergeCounters {
-    /// Merges, those that only moved a run counted.
+    /// Completed compactions, including trivial moves.
     pub merges: u64,
-    /// Of these, runs that were moved as they are.
+    /// Trivial moves, which do not rewrite the run.
     pub moves: u64,
-    /// Of these, those that clients made.
+    /// Compactions that clients completed.
     pub by_clients: u64,
-    /// Merges that were given up.
+    /// Failed compactions.
     pub failures: u64,
-    /// Blocks that the server wrote for its own.
+    /// Blocks written by local compactions.
     pub blocks: u64,
-    /// Times a client was asked.
+    /// Requests sent to clients.
     pub asked: u64,
-    /// Times it would not.
+    /// Requests that clients refused.
     pub refused: u64,
-    /// Compactions given to another because their client was not heard of.
+    /// Jobs abandoned because their client was disconnected or overdue.
     pub lost: u64,
-    /// Those that a client may have been at work on when it was evicted, lost ones included.
+    /// Jobs that a client may have been running when it was evicted, including abandoned ones.
     pub evicted: u64,
-    /// Those that a term ended with.
+    /// Jobs dropped at the end of a term.
     pub dropped: u64,
-    /// Results that could not be.
+    /// Invalid results.
     pub rejected: u64,
-    /// Results that nobody counted on any more.
+    /// Results of abandoned jobs.
     pub late: u64,
-    /// Results for numbers of which nothing was known.
+    /// Results with an unknown job id.
     pub unknown: u64,
-    /// Results whose inputs were gone. None, unless there is a mistake in this code.
+    /// Results whose inputs had left the manifest. Nonzero only if the server has a bug.
     pub contradictions: u64,
 }
 
-/// What a server has done since it started, for status and tests.
+/// Statistics since the server started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Terms it was elected in.
+    /// Elections won.
     pub elections: u64,
-    /// Terms in which it came to serve.
+    /// Terms in which the server accepted clients.
     pub terms_served: u64,
-    /// Terms that ended against its will: its lease was over, or another leads.
+    /// Terms lost because the lease expired or another server took over.
     pub terms_lost: u64,
     /// Commits confirmed.
     pub commits: u64,
-    /// Transactions and loans carried out, those answered again included.
+    /// Transactions and loans executed, including duplicates that were answered again.
     pub requests: u64,
     /// Requests refused.
     pub refused: u64,
-    /// Requests that died with their term.
+    /// Requests dropped at the end of a term.
     pub dropped: u64,
-    /// Times its endpoint could not be listened at.
+    /// Failures to listen on the endpoint.
     pub listen_failures: u64,
-    /// Freed extents that were forgotten: some of each was free already.
+    /// Freed extents that were dropped because part of them was already free.
     pub freed_twice: u64,
-    /// Lists of freed extents that can't be read.
+    /// Unreadable lists of freed extents.
     pub freed_unreadable: u64,
-    /// Transactions and loans that were held back.
+    /// Transactions and loans that were throttled.
     pub held: u64,
-    /// What was merged.
+    /// Compaction statistics.
     pub merging: MergeCounters,
-    /// Clients that it began to evict.
+    /// Evictions started.
     pub evictions: u64,
-    /// Transactions that were recorded from journals.
+    /// Transactions replayed from journals.
     pub replayed: u64,
-    /// Journals of which something is lost.
+    /// Journals that lost entries.
     pub journals_damaged: u64,
-    /// Knocks heard.
+    /// Reachability probes received.
     pub knocks: u64,
     /// Clients that were fenced.
     pub fences: u64,
-    /// Pins that readers had, and lost to the need of others.
+    /// Readers' pins revoked for lack of space.
     pub pins_lost: u64,
-    /// Times a mount was asked for blocks that it doesn't need.
+    /// Recalls of unused blocks sent to clients.
     pub recalls: u64,
 }

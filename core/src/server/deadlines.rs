@@ -1,11 +1,9 @@
-//! When the server's next [timer](super::timers) fires.
+//! The deadline of the server's next [timer](super::timers).
 //!
 //! # Invariants
 //!
-//! * Each is asked for as long as something happens when it fires, and no longer: a server that is
-//!   asked to step for nothing never rests.
-//!
-//! What this module deliberately doesn't know: what happens then.
+//! * A timer is reported only while its expiry has an effect. Otherwise the server would be stepped
+//!   in a busy loop.
 
 use super::Server;
 use super::clients::members::Standing;
@@ -13,12 +11,12 @@ use super::timers::Timer;
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// When the next one fires.
+    /// The earliest deadline of all timers.
     pub(super) fn next_timer(&self) -> Option<Instant> {
         Timer::ALL.into_iter().filter_map(|timer| self.fires_at(timer)).min()
     }
 
-    /// When this one fires next, if anything is to happen then.
+    /// The next deadline of this timer, if its expiry has an effect.
     fn fires_at(&self, timer: Timer) -> Option<Instant> {
         let set = self.timers.set_to(timer);
         let members = || self.office.members.all().iter();

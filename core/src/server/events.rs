@@ -24,7 +24,7 @@ pub enum ServerEvent {
     Elected(Term),
     /// The server accepts clients.
     Serving(Term),
-    /// The server's quorum slot durably says that it listens.
+    /// The server's quorum slot durably records that it listens.
     Listening(Term, Endpoint),
     /// A client connected.
     Up(ClientId),
@@ -219,7 +219,7 @@ impl Events {
         if self.0.is_full() {
             self.0.pop_front();
         }
-        assert!(self.0.push_back(event).is_ok(), "room was made");
+        assert!(self.0.push_back(event).is_ok(), "an event was dropped");
     }
 
     pub(super) fn pop(&mut self) -> Option<ServerEvent> {

@@ -1,4 +1,4 @@
-//! How much a server may hold, and why that is enough.
+//! The server's resource limits, and why they are sufficient.
 
 use crate::block;
 use crate::btree::{CREATES_PER_UPDATE, PINS_PER_READ, PINS_PER_UPDATE};
@@ -12,54 +12,53 @@ use crate::lsm::picker::{PINS_PER_CHOOSE, Policy};
 use crate::net::{self, LineLimits, ServerSessionsLimits, SessionLimits};
 use crate::store::finalize::MARGIN;
 
-/// Sizes of a server's pools, and of what it keeps in shape.
+/// The sizes of a server's pools, and its compaction thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerLimits {
-    /// The block cache, its requests being those of [`requests`](Self::requests).
+    /// The block cache. Its number of requests must equal [`requests`](Self::requests).
     pub cache: block::Limits,
     /// Connections and sessions.
     pub sessions: ServerSessionsLimits,
-    /// When runs are merged.
+    /// The compaction triggers.
     pub merging: Policy,
-    /// With as many runs in level 0 transactions wait for a merge, as long as merging goes on. Far
-    /// above `merging.level_0_runs`: until then reading takes longer, which is all that many runs
-    /// do.
+    /// The number of level 0 runs at which transactions are throttled while compaction makes
+    /// progress. Far above `merging.level_0_runs`, since many runs only make reads slower.
     pub level_0_max: u64,
-    /// Blocks of a merged run at the most: no more than a segment's, and less for tests only.
+    /// The maximum size of an output run in blocks: one segment, or less in tests.
     pub run_blocks: u64,
-    /// Locks.
+    /// Cluster locks.
     pub locks: lock::server::Limits,
     /// File locks: small tables, unless the platform has virtual memory and asks for large ones.
     pub file_locks: file_locks::server::Limits,
-    /// Readers of older roots at a time, each of which has a connection of its own.
+    /// The maximum number of concurrent readers of older roots. Each has its own connection.
     pub readers_max: u16,
 }
 
-/// Why limits can't work.
+/// The reason why limits are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// The block cache could come to a halt.
+    /// The block cache could deadlock.
     Cache(block::LimitsError),
-    /// So could the connections.
+    /// The connections could deadlock.
     Links(net::LimitsError),
-    /// There are more or fewer requests than can be under way.
+    /// The cache's number of requests differs from the number that can be in progress.
     Requests,
     /// The largest plan would not fit: see [`PLAN_PINS`] and [`PLAN_CREATES`].
     Plan,
     /// The commit reserve that a root names would not fit.
     Reserve,
-    /// Level 0 would be full before it is merged.
+    /// Level 0 would reach its limit before a compaction is due.
     LevelZero,
-    /// A merged run has no blocks, or more than a segment.
+    /// The size of an output run is zero or exceeds a segment.
     RunBlocks,
-    /// The lock server could not go on.
+    /// The lock server could not make progress.
     Locks(lock::server::LimitsError),
-    /// A client with a record might find no place among those with locks.
+    /// The lock server might have no entry for a client with a record.
     LockClients,
 }
 
-/// Blocks that the largest plan may obtain. A transaction's updates of each tree share the upper
-/// part of their paths:
+/// The number of blocks that the largest plan may pin. A transaction's updates of each tree share
+/// the upper part of their paths:
 ///
 /// | for | blocks |
 /// |---|---|
@@ -71,7 +70,7 @@ pub enum LimitsError {
 /// | the reads that came before | 3 * 12 |
 /// | | 151 |
 ///
-/// The end of a merge takes more:
+/// The end of a compaction takes more:
 ///
 /// | for | blocks |
 /// |---|---|
@@ -84,15 +83,16 @@ const _: () = assert!(PLAN_PINS > 3 * PINS_PER_UPDATE + 3 * PINS_PER_READ);
 const _: () = assert!(PLAN_PINS >= CHANGE_MAX as u32 * (PINS_PER_UPDATE - 1) + 1 + 16 + 6);
 const _: () = assert!(PLAN_PINS >= PINS_PER_MERGE && PLAN_PINS >= PINS_PER_CHOOSE);
 
-/// Blocks it may add, each update a node on 6 levels and a root: a transaction's 29, or a merge's
-/// 29 runs into the manifest, at least one being taken out, and a list of freed extents.
+/// The number of blocks that the largest plan may create. Each update creates a node on 6 levels
+/// and a root. A transaction has 29 updates. A compaction adds up to 29 runs, since it removes at
+/// least one, and a list of freed extents.
 pub const PLAN_CREATES: u32 = 30 * 7;
 const _: () = assert!(PLAN_CREATES >= CHANGE_MAX as u32 * CREATES_PER_UPDATE);
 
 impl ServerLimits {
-    /// Limits for what a volume lets its mounts have: of all servers of it the same, so that what
-    /// a mount holds from one fits into the next. More than any server can do is as much as any can
-    /// do, which [`validate`](Self::validate) or the memory refuses.
+    /// Limits that match the volume's cluster limits. They are the same for all its servers, so a
+    /// client's state from one leader fits into the next. Excessive values saturate, and are then
+    /// rejected by [`validate`](Self::validate) or for lack of memory.
     #[must_use]
     pub const fn of(cluster: &ClusterLimits) -> ServerLimits {
         let clients = cluster.clients.get();
@@ -101,20 +101,20 @@ impl ServerLimits {
         let requests = ServerLimits::requests(clients_max, half_open_max);
         ServerLimits {
             cache: block::Limits {
-                // What is dirty, what one plan pins, and a third as much again for what is read.
+                // Dirty blocks, the pins of one plan, and a third more for reads.
                 frames: 1664,
-                // The largest plan, and what settling may change.
+                // The largest plan, and the changes of commit finalization.
                 dirty: PLAN_PINS + PLAN_CREATES + MARGIN.dirty,
                 pins: PLAN_PINS,
                 creates: PLAN_CREATES,
                 requests,
                 fresh: 128,
-                // As many extents as the largest plan and settling may free.
+                // The extents that the largest plan and commit finalization may free.
                 freed: PLAN_PINS + MARGIN.freed,
             },
             sessions: ServerSessionsLimits {
                 clients_max,
-                // Readers, and programs that ask for a report.
+                // Readers of older roots, and status queries.
                 guests_max,
                 half_open_max,
                 session: SessionLimits { asks_max: 16, answers_max: 64 },
@@ -124,7 +124,7 @@ impl ServerLimits {
             level_0_max: 1024,
             run_blocks: SEGMENT_BLOCKS,
             locks: lock::server::Limits {
-                // Those with a record, and as many whose locks are still being cleared away.
+                // Clients with a record, and as many again whose locks are still being released.
                 clients: 2 * clients_max as u32,
                 entries: cluster.locks.get().saturating_add(cluster.locks.get() / 8),
                 entries_per_client: cluster.locks_per_client.get(),
@@ -136,27 +136,27 @@ impl ServerLimits {
         }
     }
 
-    /// Limits for this many mounts.
+    /// Limits for this many clients.
     #[must_use]
     pub const fn for_clients(clients_max: u16) -> ServerLimits {
         ServerLimits::of(&ClusterLimits::for_clients(clients_max as u32))
     }
 
-    /// Requests that can be under way at once, as a sum over who has them:
+    /// The maximum number of requests in progress at once.
     #[must_use]
     pub const fn requests(clients_max: u16, half_open_max: u16) -> u32 {
-        // the store's own, the job that looks after free space or reads the clients' records, the
-        // one that chooses what is merged, and the one that merges;
+        // The store's own, the free space job or the loading of client records, the compaction
+        // picker, and the local compaction.
         4
-            // of each mount a transaction, a loan, and what it says of a compaction, or what it was
-            // lent for one being given back; or its farewell, or its eviction;
+            // For each client: a transaction, a loan, and a compaction result or the freeing of a
+            // job's space. A farewell or an eviction takes the place of these.
             + 3 * clients_max as u32
-            // of each connection in the greeting a new record; and as many whose connection has
-            // ended since, to be waited for before another takes its place.
+            // A new record for each connection in the greeting, and as many again for connections
+            // that have closed while their request is still in progress.
             + 2 * half_open_max as u32
     }
 
-    /// Checks what must hold.
+    /// Checks the constraints between the limits.
     pub fn validate(&self) -> Result<(), LimitsError> {
         self.cache.validate().map_err(LimitsError::Cache)?;
         self.sessions.validate().map_err(LimitsError::Links)?;
@@ -177,7 +177,7 @@ impl ServerLimits {
         if !(1..=SEGMENT_BLOCKS).contains(&self.run_blocks) {
             return Err(LimitsError::RunBlocks);
         }
-        // What a root's reserve and a takeover's can be, in pieces.
+        // The cache must hold all extents of a root's commit reserve.
         if self.cache.fresh < crate::format::root::RESERVE_EXTENTS as u32 {
             return Err(LimitsError::Reserve);
         }

@@ -1,31 +1,35 @@
-//! What the functions have in common that carry out requests: they can be run again from the top.
+//! Request handlers and their shared types. Each handler is restartable: after a wait it runs again
+//! from the top.
 //!
-//! * [`greeting`]: a new client.
-//! * [`load`]: the clients that are recorded, read at the beginning of a term.
-//! * [`loan`]: numbers and space that a client may write to.
-//! * [`placement`]: the free extent that a loan is taken from.
-//! * [`transaction`]: what a client has written.
-//! * [`verify_runs`]: whether that stands on this server's device.
-//! * [`farewell`]: the end of a client that writes no more.
-//! * [`eviction`]: that of one of which this isn't known.
-//! * [`replay`]: what either has left in its journal.
-//! * [`compaction`]: what has come of merging that a client was asked for.
-//! * [`freed`]: what the server does with freed extents by itself.
+//! * [`table`]: the requests in progress.
+//! * [`execute`]: runs requests, commits them and answers them.
+//! * [`throttle`]: back-pressure.
+//! * [`jobs`]: background jobs.
+//! * [`greeting`]: creates the record of a new client.
+//! * [`load`]: loads the client records at the start of a term.
+//! * [`loan`]: lends space and ids to a client.
+//! * [`placement`]: picks the free extent for a loan.
+//! * [`recall_space`]: recalls unused loans when space is short.
+//! * [`transaction`]: commits a client's changes.
+//! * [`verify_runs`]: checks that a client's runs are on this server's device.
+//! * [`farewell`]: removes a client that no longer writes.
+//! * [`eviction`]: quarantines the loans of a client that may still write.
+//! * [`replay`]: replays the journal of a client in either case.
+//! * [`compaction`]: records the result of a remote compaction.
+//! * [`freed`]: returns freed extents to the free trees.
 //!
 //! # Invariants
 //!
-//! * Each describes all it changes, and makes it at once: once for each [`Progress`].
-//! * Where a request takes several such steps, each leaves the trees in a state that is right by
-//!   itself.
-//! * A numbered request is carried out if its number follows the one in the client's record, and
-//!   the same step stores that number and the answer. The stored number is answered again; any
-//!   other is refused. One that is refused has changed nothing, and not used its number.
-//! * Before its number is compared, such a request is refused only because the client's record
-//!   can't be read or says that it was evicted, or for want of a place: clients take any other
-//!   refusal for proof that the request was never carried out.
-//! * What a request says is checked against what the trees say, never the other way round.
-//!
-//! What this module deliberately doesn't know: sessions, and when a commit is durable.
+//! * For each [`Progress`] that it returns, a handler plans all its changes and applies them
+//!   atomically.
+//! * If a request takes several such steps, each leaves the trees consistent.
+//! * A numbered request is executed if its number follows the one in the client's record, and the
+//!   same step stores the number and the answer. A request with the stored number gets the stored
+//!   answer; any other is refused. A refused request changes nothing and does not use its number.
+//! * Before its number is compared, such a request is refused only if the client's record is
+//!   unreadable or marked as evicted, or if the table is full. Clients take any other refusal as
+//!   proof that the request was never executed.
+//! * A request is validated against the trees, never the other way round.
 
 pub(super) mod compaction;
 pub(super) mod eviction;
@@ -64,46 +68,46 @@ use crate::store::trees::Trees;
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What can be lent, in the order of the sets in [`Scratch`].
+/// The pools that can be lent, in the order of the sets in [`Scratch`].
 const POOLS: [Pool; 4] = [Pool::Data, Pool::Runs, Pool::Inodes, Pool::RunIds];
 
-/// What a function has come to.
+/// The result of one successful attempt of a handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// A part is done; the rest is for another run.
+    /// One step is done, and more follow.
     More,
-    /// All is done. The answer waits for the commit.
+    /// The request is complete. The answer waits for the commit.
     Done,
-    /// It was done before, perhaps in the open commit.
+    /// The request was executed before, possibly in the open commit.
     Known,
-    /// Whoever it belongs to makes it go on.
+    /// The request is parked until its owner wakes it.
     Waits,
-    /// A loan has found nothing of what it is to lend: see [`recall`](recall_space).
+    /// A loan found no free space: see [`recall_space`].
     Short,
 }
 
-/// Why it didn't.
+/// The reason why a handler made no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Halt {
-    /// It waits, or the volume failed it.
+    /// It must wait, or the store returned an error.
     Stop(Stop),
-    /// The request can't be carried out. It has changed nothing.
+    /// The request is refused, and has changed nothing.
     Refuse(ErrorCode),
 }
 
-/// What a function works on.
+/// The state that a handler works on.
 pub(super) struct Context<'a, 'm> {
-    /// The trees, and the cache that they are in.
+    /// The trees and their block cache.
     pub(super) store: &'a mut Store<'m>,
-    /// The request's blocks.
+    /// The request's pinned blocks.
     pub(super) pins: &'a mut Pins<'m>,
-    /// Memory.
+    /// Scratch memory.
     pub(super) scratch: &'a mut Scratch,
-    /// Blocks of the volume.
+    /// The size of the volume in blocks.
     pub(super) volume_blocks: u64,
 }
 
-/// Memory that a run uses and leaves to the next.
+/// Scratch memory that all attempts share.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// A client's loans, by pool.
@@ -112,21 +116,21 @@ pub(super) struct Scratch {
     answer: Answer,
 }
 
-/// An answer as it is kept in the tree of clients.
+/// An answer as stored in the client tree.
 type Answer = Vec<u8, VALUE_BYTES_MAX>;
 
-/// A list of extents, as trees have it.
+/// A list of extents as stored in the trees.
 type List = Vec<Extent, LIST_MAX>;
 
 impl Context<'_, '_> {
-    /// The number of the commit that the request would join. While there is none, nothing it
-    /// describes is made either.
+    /// The number of the commit that the request would join. While no commit is open, none of its
+    /// edits are applied.
     pub(super) fn commit(&self) -> CommitNo {
         self.store.open_commit().unwrap_or(CommitNo(u64::MAX))
     }
 }
 
-/// Something in the trees means nothing.
+/// The error for an invalid item in the trees.
 pub(super) fn corrupt(trees: &Trees, what: Corruption) -> Error {
     Error::Corrupt { blkno: trees.clients.root().node.blkno(), what }
 }
@@ -150,7 +154,7 @@ fn mounted_record(cx: &mut Context<'_, '_>, client: ClientId) -> Result<ClientRe
     }
 }
 
-/// Whether the request of this number is to be carried out, or was.
+/// Whether the request with this number is new (true) or a duplicate (false).
 fn is_new(number: u64, stored: u64) -> Result<bool, Halt> {
     match number.checked_sub(stored) {
         Some(0) => Ok(is_active(Mutant::NumberedTwice)),
@@ -159,7 +163,7 @@ fn is_new(number: u64, stored: u64) -> Result<bool, Halt> {
     }
 }
 
-/// Stores a client's record with the number of a request, and the answer that goes with it.
+/// Stores a client's record, which has the request's number, and the request's answer.
 fn keep_answer<'a>(
     client: ClientId,
     record: &'a ClientRecord,
@@ -171,7 +175,7 @@ fn keep_answer<'a>(
 }
 
 fn emit(answer: &ServerAnswer<'_>, to: &mut Answer) {
-    to.resize_default(to.capacity()).expect("its capacity");
+    to.resize_default(to.capacity()).expect("within capacity");
     let mut emitter = Emitter::new(to);
     answer.emit(&mut emitter);
     let used = emitter.used();
@@ -183,8 +187,7 @@ fn open_seq(client: ClientId, seq: Seq) -> OpenSeqKey {
     OpenSeqKey { seq: seq.0.into(), client: client.0.into() }
 }
 
-/// The next list of what a client is lent, of whatever pool, and the extents on it if they are
-/// blocks.
+/// The key of a client's next loan list in any pool, with its extents if they are blocks.
 fn next_loan(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -204,14 +207,14 @@ fn next_loan(
     Ok(Some((key, are_blocks.then_some(extents))))
 }
 
-/// The extents that this value of a tree is a list of.
+/// Parses a tree value as a list of extents.
 pub(super) fn copy_list(value: &[u8], trees: &Trees) -> Result<List, Error> {
     let extents = list(value).map_err(|what| corrupt(trees, what))?;
     Ok(Vec::from_slice(extents).expect("a list is bounded"))
 }
 
-/// A free extent for runs: in their zone what is free from the cursor on, or, where that is too
-/// short, the shortest of the volume that will do, or the longest.
+/// Finds a free extent for runs: the next one from the cursor in the run zone. If that is too
+/// short, the shortest one in the volume that suffices, or else the longest.
 pub(super) fn find_for_run(
     wanted: u64,
     trees: &Trees,
@@ -232,8 +235,8 @@ pub(super) fn find_for_run(
     trees.free.find(wanted, cache, pins)
 }
 
-/// The part of such an extent that is taken: from the cursor on, or of what lies in the zone, if
-/// there is enough.
+/// The part of such an extent to allocate: from the cursor, or else from the start of the zone, if
+/// that leaves enough.
 pub(super) fn part_for_run(whole: Extent, wanted: u64, trees: &Trees) -> Extent {
     let zone = run_zone(trees.free.volume_blocks());
     let skips = [trees.cursor.max(zone), zone].map(|from| from.0.checked_sub(whole.start().0));

@@ -1,14 +1,12 @@
-//! A term: all that a leader has in memory, how it comes to serve, and how that ends.
+//! The leader's term: its in-memory state, the steps until it serves, and its end.
 //!
 //! # Invariants
 //!
-//! * All of it stands in [`Office`] and dies with the term: requests are dropped unanswered,
-//!   connections are closed, and the next term starts from the disk.
-//! * A term ends at once, and its successor in this server begins when all I/O has ended and is
-//!   flushed: then the voter resigns.
-//! * What no other leader may have seen is not told: nothing is answered on the way out.
-//!
-//! What this module deliberately doesn't know: who votes, and why.
+//! * All per-term state is in [`Office`] and is reset when the term ends: requests are dropped
+//!   unanswered, connections are closed, and the next term starts from the device.
+//! * A term ends immediately. The voter resigns, and a new term can begin on this server, only
+//!   after all I/O has completed and is flushed.
+//! * No request is answered while a term ends, because the next leader may not see its result.
 
 use super::clients::client_info::Cards;
 use super::clients::members::Members;
@@ -17,7 +15,7 @@ use super::compaction::planner::Planner;
 use super::config::{ServerConfig, StartError};
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
-use super::locks::cluster_locks::Locks;
+use super::locks::cluster_locks::ClusterLocks;
 use super::locks::orphans::Orphans;
 use super::request::freed::Entering;
 use super::request::table::{Stage, Table};
@@ -36,62 +34,62 @@ use crate::quorum::Notice;
 use crate::store::fenced::Gone;
 use outrider_hal::Instant;
 
-/// What a server has in memory while it leads.
+/// The in-memory state of a leader.
 pub(super) struct Office<'m> {
-    /// Requests that are under way.
+    /// Requests in progress.
     pub(super) table: Table<'m>,
     /// Clients with a record.
     pub(super) members: Members<'m>,
-    pub(super) locks: Locks<'m>,
+    pub(super) locks: ClusterLocks<'m>,
     pub(super) file_locks: FileLockServer<'m>,
     pub(super) orphans: Orphans<'m>,
     pub(super) readers: Readers<'m>,
-    /// What people call the clients.
+    /// Client information for reports.
     pub(super) cards: Cards<'m>,
     pub(super) planner: Planner<'m>,
     pub(super) merger: Merger<'m>,
     pub(super) claims: Claims,
-    /// How far it is.
+    /// The progress of the term.
     pub(super) course: Course,
 }
 
-/// The readings of the claims, numbered from 1 since the server started.
+/// The state of the claim checks, which are numbered from 1 since the server started.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// The reading that began last.
+    /// The last check that began.
     pub(super) begun: u64,
-    /// The last one that found no later leader.
+    /// The last check that found no later leader.
     pub(super) clear: u64,
-    /// A commit that is durable and not known to be answerable, and its reading.
+    /// A durable commit that is not yet confirmed, and the check that it waits for.
     pub(super) commit: Option<(CommitNo, u64)>,
 }
 
 impl Claims {
-    /// The term is over: nobody waits any more.
+    /// Drops the waiting commit at the end of a term.
     pub(super) fn reset(&mut self) {
         *self = Claims { begun: self.begun, clear: self.begun, commit: None };
     }
 }
 
-/// How far a term is. Each begins with the default.
+/// The progress of a term. Each term begins with the default.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Course {
     /// The last commit that was confirmed.
     pub(super) confirmed: CommitNo,
-    /// Its manifest.
+    /// The manifest root of that commit.
     pub(super) root: ManifestRoot,
-    /// What is still to become durable bears later numbers than this, as the commit under way has
-    /// it.
+    /// The highest sequence number up to which all changes are durable, as of the commit being
+    /// written.
     pub(super) stable_closed: Seq,
-    /// And as the confirmed one has it.
+    /// The same, as of the confirmed commit.
     pub(super) stable: Seq,
-    /// How far the entering of freed extents is.
+    /// The progress of draining the freed lists.
     pub(super) entering: Entering,
-    /// The last commit in which blocks came back: they are entered into the free trees by the next.
+    /// The last commit in which blocks were freed. The next commit drains them into the free trees.
     pub(super) returned: CommitNo,
-    /// Since when it serves.
+    /// When the leader began to serve.
     pub(super) serving_since: Instant,
-    /// Since when it can be heard as the leader.
+    /// Since when clients have been able to reach the leader.
     pub(super) listening_since: Option<Instant>,
 }
 
@@ -120,7 +118,7 @@ impl<'m> Office<'m> {
         Ok(Office {
             table: Table::carve(arena, limits)?,
             members: Members::carve(arena, clients_max.into())?,
-            locks: Locks::carve(arena, &limits.locks, clients_max, session.answers_max)?,
+            locks: ClusterLocks::carve(arena, &limits.locks, clients_max, session.answers_max)?,
             file_locks: FileLockServer::carve(arena, &limits.file_locks)?,
             orphans: Orphans::carve(arena, clients_max.into())?,
             readers: Readers::carve(arena, limits)?,
@@ -132,7 +130,7 @@ impl<'m> Office<'m> {
         })
     }
 
-    /// The term is over.
+    /// Resets all state at the end of a term.
     fn reset(&mut self, cache: &mut Cache<'_>) {
         let Office {
             table,
@@ -162,12 +160,12 @@ impl<'m> Office<'m> {
 }
 
 impl<'m> Server<'m> {
-    /// Follows the election.
+    /// Handles the voter's notices.
     pub(super) fn step_notices(&mut self, now: Instant) {
         while let Some(notice) = self.voter.poll_notice(now) {
             self.trace_election(now);
             match notice {
-                // Who was told to stop has let go of the slot already.
+                // A server that is stopping has already released its slot.
                 Notice::Elected(_) if self.is_stopping => {}
                 Notice::Elected(term) => {
                     self.events.push(ServerEvent::Elected(term));
@@ -202,7 +200,7 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// The newest root has been found: takes over from whoever has written it.
+    /// Called when the newest root has been found. Takes over from the leader that wrote it.
     pub(super) fn take_over(&mut self, now: Instant) {
         let Phase::Loading(term) = self.phase else { return };
         let root = self.store.root().expect("loaded");
@@ -220,7 +218,7 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// All that is recorded has been read: mounts may come.
+    /// Begins to accept clients, after all client records have been loaded.
     pub(super) fn serve(&mut self, now: Instant) {
         let Phase::Reading(term) = self.phase else { return };
         self.phase = Phase::Serving(term);
@@ -240,7 +238,7 @@ impl<'m> Server<'m> {
         self.events.push(ServerEvent::Serving(term));
     }
 
-    /// The term is over: what it had in memory dies.
+    /// Ends the term and drops its in-memory state.
     pub(super) fn end_term(&mut self) {
         if !self.is_in_office() {
             return;
@@ -258,7 +256,7 @@ impl<'m> Server<'m> {
         self.timers.set_at(Timer::Flush, Instant(0));
     }
 
-    /// Goes on ending a term, whose I/O may still be under way.
+    /// Advances the end of a term, whose I/O may still be in flight.
     pub(super) fn step_ending(&mut self, now: Instant) {
         let Phase::Ending { is_flushed } = self.phase else { return };
         self.voter.step_down(now);
@@ -279,18 +277,18 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// Which leaders of earlier rounds are proven gone, as the last reading of all slots shows. A
-    /// configured voter of which it isn't known what it says may be any of them.
+    /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
+    /// slots. A configured slot with unknown contents could belong to any of them.
     pub(super) fn gone(&self) -> Gone {
-        let is_blind = |slot: &Slot| {
+        let is_unknown = |slot: &Slot| {
             self.config.volume.voter(slot.number()).is_some()
                 && !self.voter.sight(*slot).is_certain()
         };
-        if Slot::ALL.iter().any(is_blind) {
+        if Slot::ALL.iter().any(is_unknown) {
             return Gone::NOBODY;
         }
-        let ballots = Slot::ALL.into_iter().filter_map(|slot| self.voter.sight(slot).ballot());
-        let acting = ballots.filter(|ballot| ballot.state.is_active());
-        Gone::all_but(acting.map(|ballot| ballot.term.round()))
+        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.sight(slot).ballot());
+        let acting = records.filter(|record| record.state.is_active());
+        Gone::all_but(acting.map(|record| record.term.round()))
     }
 }

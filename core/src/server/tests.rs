@@ -1,5 +1,5 @@
-//! Jobs of the server over a store and a disk, without elections and connections: what is merged
-//! while everything fails now and then, and what becomes of lists that lie.
+//! Tests of the server's jobs over a store and a disk, without elections or connections: compaction
+//! under random I/O errors, and invalid freed lists.
 
 extern crate std;
 
@@ -62,14 +62,14 @@ struct Rig {
     merger: Merger<'static>,
     members: Members<'static>,
     pins: Pins<'static>,
-    /// What chooses, and the merge.
+    /// The picker and the local compaction.
     jobs: [Job; 2],
     scratch: Scratch,
     disk: BTreeMap<u64, Block>,
-    flying: Vec<BlockRequest<'static>>,
+    in_flight: Vec<BlockRequest<'static>>,
     rng: Rng,
     model: BTreeMap<KeyBytes, Vec<u8>>,
-    /// One transfer of a merge in so many fails. 0: none.
+    /// One in this many compaction I/Os fails; 0 for none.
     errors: u64,
     woken: bool,
     now: Instant,
@@ -108,7 +108,7 @@ impl Rig {
             jobs: [Job::new(PLAN, &limits), Job::new(MERGE, &limits)],
             scratch: Scratch::default(),
             disk: BTreeMap::new(),
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             rng: Rng(seed),
             model: BTreeMap::new(),
             errors: 0,
@@ -122,13 +122,13 @@ impl Rig {
         rig
     }
 
-    /// Lets the device, the store and the merge each do something.
+    /// Steps the device, the store and the compaction once.
     fn turn(&mut self) {
-        self.flying.extend(std::iter::from_fn(|| self.store.poll_request()));
-        self.flying.extend(std::iter::from_fn(|| self.merger.poll_request(TAG_MERGE)));
-        if !self.flying.is_empty() {
-            let at = self.rng.below(self.flying.len() as u64) as usize;
-            let request = self.flying.swap_remove(at);
+        self.in_flight.extend(std::iter::from_fn(|| self.store.poll_request()));
+        self.in_flight.extend(std::iter::from_fn(|| self.merger.poll_request(TAG_MERGE)));
+        if !self.in_flight.is_empty() {
+            let at = self.rng.below(self.in_flight.len() as u64) as usize;
+            let request = self.in_flight.swap_remove(at);
             self.transfer(request);
         }
         while self.store.step() == More::Yes {}
@@ -152,7 +152,7 @@ impl Rig {
         if self.store.is_commit_wanted() || self.rng.one_in(20) {
             self.store.commit();
         }
-        self.step_merger();
+        self.step_compaction();
     }
 
     fn transfer(&mut self, request: BlockRequest<'static>) {
@@ -160,7 +160,7 @@ impl Rig {
         let of_merge = tag >= TAG_MERGE;
         let fails = self.errors > 0 && self.rng.one_in(self.errors);
         let result = match &mut op {
-            // What the trees are made of must be readable, or there is nothing to test.
+            // Tree nodes must stay readable, or there is nothing to test.
             BlockOp::Read(blkno, block) => {
                 block.0 = self.disk.get(&blkno.0).map_or([0; 4096], |block| block.0);
                 let of_run = block.0[4..8] == *b"ORri";
@@ -179,7 +179,7 @@ impl Rig {
         }
     }
 
-    fn step_merger(&mut self) {
+    fn step_compaction(&mut self) {
         self.now = Instant(self.now.0 + 20_000_000);
         let due = self.planner.due(self.now, &self.store, self.merger.inputs());
         if let Some(aim) = due
@@ -228,7 +228,7 @@ impl Rig {
                     self.merger.begin(1, self.planner.choice(), self.planner.placement);
                     self.jobs[1].ready = true;
                 }
-                Next::Ask(..) => panic!("there is nobody to ask"),
+                Next::Ask(..) => panic!("the rig has no clients"),
             }
             return;
         }
@@ -244,7 +244,7 @@ impl Rig {
         }
     }
 
-    fn is_under_way(&self) -> bool {
+    fn is_compacting(&self) -> bool {
         self.planner.is_at_work() || !self.merger.is_resting()
     }
 
@@ -274,10 +274,10 @@ impl Rig {
                 }
             }
         }
-        panic!("a request that gets nowhere");
+        panic!("the request makes no progress");
     }
 
-    /// Takes space, from the start of what is free.
+    /// Allocates space at the start of a free extent.
     fn take(&mut self, blocks: u64) -> Ran<Extent> {
         self.run(|cx| {
             let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
@@ -298,7 +298,7 @@ impl Rig {
         .unwrap();
     }
 
-    /// Writes a run as a mount does, and records it.
+    /// Writes a run as a client does, and records it.
     fn record(&mut self) {
         let extent = self.take(6).unwrap();
         let run = self.store.trees.next_run;
@@ -346,7 +346,7 @@ impl Rig {
         for (key, stored) in items {
             let value = stored.as_deref().map_or(Value::Tombstone, Value::Bytes);
             while let Err(refused) = builder.push(key, &value) {
-                assert_eq!(refused, Refused::Block, "it was to fit");
+                assert_eq!(refused, Refused::Block, "the run must fit");
                 if let Some(sealed) = builder.turn(fresh()) {
                     self.disk.insert(sealed.blkno.0, sealed.block.clone());
                 }
@@ -358,7 +358,7 @@ impl Rig {
         builder.entry().0
     }
 
-    /// All items there are.
+    /// Reads all items.
     fn read(&mut self) -> BTreeMap<KeyBytes, Vec<u8>> {
         let window = WindowLimits { items: 64, bytes: 16 * ITEM_BYTES_MAX };
         let mut fill = carve(|arena| Fill::carve(arena, &window, &volume().fields().name_key));
@@ -384,19 +384,19 @@ impl Rig {
         found
     }
 
-    /// Turns for a minute, and until no merge is under way.
+    /// Steps for one simulated minute, and until no compaction is in progress.
     fn merge_all(&mut self) {
         let end = self.now.0 + 60_000_000_000;
         for _ in 0..200_000 {
             self.turn();
-            if self.now.0 > end && !self.is_under_way() {
+            if self.now.0 > end && !self.is_compacting() {
                 return;
             }
         }
-        panic!("merging does not come to an end: {:?}", self.planner.counters());
+        panic!("compaction does not terminate: {:?}", self.planner.counters());
     }
 
-    /// Enters all freed extents that can be.
+    /// Drains all freed extents. Returns the counts of skipped extents and unreadable lists.
     fn enter_freed(&mut self) -> (u64, u64) {
         let (mut from, mut skipped, mut unreadable) = (FIRST_FREED, 0, 0);
         loop {
@@ -416,7 +416,7 @@ impl Rig {
 }
 
 #[test]
-fn merging_gets_on_whatever_fails_now_and_then() {
+fn compaction_progresses_despite_io_errors() {
     let mut totals = super::MergeCounters::default();
     for seed in 0..8 {
         let mut rig = Rig::new(seed);
@@ -430,7 +430,7 @@ fn merging_gets_on_whatever_fails_now_and_then() {
         rig.merge_all();
         rig.store.cache.inject(None);
         assert!(rig.read() == rig.model, "seed {seed}");
-        assert!(rig.store.trees.quarantine.is_empty(), "seed {seed}: space was not given back");
+        assert!(rig.store.trees.quarantine.is_empty(), "seed {seed}: space was not freed");
         assert!(!limits().merging.is_due(&rig.store.trees.level_runs), "seed {seed}");
         let counters = rig.planner.counters();
         totals.merges += counters.merges;
@@ -443,7 +443,7 @@ fn merging_gets_on_whatever_fails_now_and_then() {
 }
 
 #[test]
-fn level_0_has_too_many_runs_once_they_are_durable() {
+fn level_0_trigger_counts_only_durable_runs() {
     let mut rig = Rig::new(3);
     let durable = |rig: &Rig| rig.store.root().map_or(0, |root| root.fields().level_runs[0].get());
     while rig.store.trees.level_runs[0] < 4 {
@@ -463,7 +463,7 @@ fn level_0_has_too_many_runs_once_they_are_durable() {
 }
 
 #[test]
-fn without_space_nothing_is_merged_and_nobody_waits() {
+fn compaction_without_space_does_not_throttle() {
     let mut rig = Rig::new(1);
     let space = rig.store.trees.free.free_blocks() - FREE_MIN - 30;
     let mut held = Vec::new();
@@ -477,7 +477,7 @@ fn without_space_nothing_is_merged_and_nobody_waits() {
     assert!(rig.planner.counters().failures > 0);
     assert!(rig.store.trees.quarantine.is_empty());
     let crowded = [u64::MAX; crate::format::root::LEVELS];
-    assert!(!rig.planner.is_pressed(&crowded, false), "a merge that can't go on holds nobody back");
+    assert!(!rig.planner.is_pressed(&crowded, false), "a stalled compaction must not throttle");
     assert!(rig.store.trees.level_runs[0] >= 4 && rig.read() == rig.model);
     for extents in held.chunks(LIST_MAX) {
         rig.put_freed(extents);
@@ -488,19 +488,19 @@ fn without_space_nothing_is_merged_and_nobody_waits() {
 }
 
 #[test]
-fn a_term_may_end_anywhere_in_a_merge() {
+fn term_may_end_at_any_point_of_compaction() {
     let mut in_a_merge = 0;
     for turns in 0..60 {
         let mut rig = Rig::new(7);
         for _ in 0..5 {
             rig.record();
         }
-        while !rig.is_under_way() {
+        while !rig.is_compacting() {
             rig.turn();
         }
         (0..turns * 2).for_each(|_| rig.turn());
-        in_a_merge += u32::from(rig.is_under_way());
-        // What is with the device comes back in the next term at the latest.
+        in_a_merge += u32::from(rig.is_compacting());
+        // I/O in flight completes in the next term at the latest.
         rig.merger.reset();
         rig.planner.reset();
         for job in &mut rig.jobs {
@@ -515,7 +515,7 @@ fn a_term_may_end_anywhere_in_a_merge() {
 }
 
 #[test]
-fn what_is_freed_twice_holds_nothing_up() {
+fn double_free_does_not_block_draining() {
     let mut rig = Rig::new(3);
     let taken: Vec<Extent> = (0..8).map(|_| rig.take(10).unwrap()).collect();
     let free = rig.store.trees.free.free_blocks();
@@ -523,7 +523,7 @@ fn what_is_freed_twice_holds_nothing_up() {
     rig.put_freed(&taken[..4]);
     rig.put_freed(&taken[2..6]);
     rig.put_freed(&[taken[7], outside]);
-    // Bytes that are no list.
+    // An invalid list.
     let backwards = [taken[6], taken[5]];
     assert!(list(backwards.as_bytes()).is_err());
     rig.put_freed(&backwards);

@@ -1,62 +1,60 @@
-//! The server's timers: what each is for, how long it runs, and what happens then.
+//! The server's timers: their purposes and durations.
 //!
-//! Those of which there is one are kept here. Others belong to a client, a reader or a request,
-//! which keeps the [time](Timers::after) at which they fire. So do those of
-//! [merging](super::compaction), which are constants here. The voter and the connections have some of
-//! their own.
+//! Timers with a single instance are stored here. The others belong to a client, a reader or a
+//! request, which stores its own [deadline](Timers::after). So do the timers of
+//! [compaction](super::compaction), whose durations are constants here. The voter and the
+//! connections have their own timers.
 //!
 //! # Invariants
 //!
-//! * What belongs to a term [stops](Timers::end_term) with it.
-//!
-//! What this module deliberately doesn't know: the clock.
+//! * The timers of a term [stop](Timers::end_term) when it ends.
 
 use super::config::{ServerConfig, ServerTiming};
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// What of merging failed is tried again after this: the server's own part, blocks that could not
-/// be given back, and a client, later each time that it fails again.
+/// Retry delay after a failed local compaction, or a failure to free a job's space. Also the
+/// initial backoff for a client whose compaction failed.
 pub(super) const MERGE_RETRY: Duration = Duration::from_secs(5);
-/// When to look again whether there is something to merge, unless something changes before.
+/// Poll interval of the compaction picker, unless a change triggers it earlier.
 pub(super) const MERGE_LOOK: Duration = Duration::from_secs(1);
-/// No transaction is held back because of a compaction that takes longer.
+/// Transactions are not throttled for a compaction that takes longer than this.
 pub(super) const MERGE_HOLD: Duration = Duration::from_secs(10);
-/// A client that was busy isn't asked to merge for so long.
+/// A client that refused a compaction gets no request for this long.
 pub(super) const HELPER_BUSY: Duration = Duration::from_secs(2);
-/// A client that isn't connected for so long loses what it was asked to merge.
+/// A remote compaction is abandoned when its client has been disconnected for this long.
 pub(super) const HELPER_DOWN: Duration = Duration::from_secs(5);
-/// One that has not said what has come of it after this does too.
+/// A remote compaction is abandoned when it has no result after this long.
 pub(super) const HELPER_LATE: Duration = Duration::from_secs(60);
 
-/// Something that happens by itself after a while.
+/// A timer. Each variant describes what starts it and what happens on expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timer {
-    /// A request has joined the open commit: that is ended, with all that has joined it meanwhile.
+    /// A request has joined the open commit: the commit is closed, with all that joined meanwhile.
     Gather,
-    /// Something was changed that nobody waits for: the commit is ended then, too.
+    /// A background change was made: the commit is closed.
     Tidy,
-    /// What is quarantined on account of earlier leaders is looked at again.
+    /// Periodic: the space quarantined for earlier leaders is checked again.
     Quarantine,
-    /// So it is if something else was under way.
+    /// That check could not start because another job was running: it is retried.
     QuarantineRetry,
-    /// The endpoint could not be listened at: that is tried again.
+    /// Listening on the endpoint failed: it is retried.
     Listen,
-    /// A term's last flush failed: it is tried again.
+    /// A term's last flush failed: it is retried.
     Flush,
-    /// It is to leave, and has not come to lead: it stops, as it is of no use.
+    /// The server is leaving and has not become the leader: it stops.
     Leave,
-    /// A client is not heard: it is evicted.
+    /// A client is unresponsive: it is evicted.
     Silence,
-    /// An evicted client may still write in place: its locks on file ranges are given to others.
+    /// A client was evicted: its retained locks on file ranges are released.
     Ghost,
-    /// An eviction or a farewell failed: it is tried again.
+    /// An eviction or a farewell failed: it is retried.
     Eviction,
-    /// A fence failed for the first time: the platform is asked again.
+    /// A fence failed for the first time: it is retried.
     Fence,
-    /// A reader of an older root is not heard: it loses its pin.
+    /// A reader of an older root is unresponsive: it loses its pin.
     Pin,
-    /// Mounts were asked for blocks that they don't need: a loan waits no longer for them.
+    /// A recall was sent: the loan stops waiting for it.
     Recall,
 }
 
@@ -76,15 +74,15 @@ impl Timer {
         Timer::Pin,
         Timer::Recall,
     ];
-    /// Of the first ones there is one each: they are kept in [`Timers`].
+    /// The number of leading variants that have a single instance, stored in [`Timers`].
     const SINGLE: usize = 7;
 }
 
-/// The timers of which there is one, and how long all of them run.
+/// The single-instance timers, and the durations of all timers.
 #[derive(Debug)]
 pub(super) struct Timers {
     timing: ServerTiming,
-    /// It takes a voter as long to be elected, if nobody else is.
+    /// The time that an uncontested election may take.
     election: Duration,
     fires_at: [Option<Instant>; Timer::SINGLE],
 }
@@ -95,7 +93,7 @@ impl Timers {
         Timers { timing: config.timing, election, fires_at: [None; Timer::SINGLE] }
     }
 
-    /// How long this one runs.
+    /// The duration of this timer.
     pub(super) fn lasts(&self, timer: Timer) -> Duration {
         match timer {
             Timer::Gather => self.timing.gather,
@@ -110,29 +108,29 @@ impl Timers {
             Timer::Eviction => Duration::from_secs(1),
             Timer::Fence => Duration::from_secs(10),
             Timer::Pin => self.timing.pin,
-            // A mount answers in milliseconds.
+            // A client answers within milliseconds.
             Timer::Recall => Duration::from_secs(1),
         }
     }
 
-    /// When this one fires if it runs from now on.
+    /// The deadline of this timer if it starts now.
     pub(super) fn after(&self, now: Instant, timer: Timer) -> Instant {
         now.plus(self.lasts(timer))
     }
 
-    /// Lets it run from now on.
+    /// Starts or restarts the timer.
     pub(super) fn set(&mut self, now: Instant, timer: Timer) {
         self.set_at(timer, self.after(now, timer));
     }
 
-    /// Lets it run from now on, unless it runs already.
+    /// Starts the timer unless it is already set.
     pub(super) fn start(&mut self, now: Instant, timer: Timer) {
         if self.fires_at[timer as usize].is_none() {
             self.set(now, timer);
         }
     }
 
-    /// Lets it fire at this time.
+    /// Sets the timer's deadline.
     pub(super) fn set_at(&mut self, timer: Timer, at: Instant) {
         self.fires_at[timer as usize] = Some(at);
     }
@@ -141,23 +139,23 @@ impl Timers {
         self.fires_at[timer as usize] = None;
     }
 
-    /// The term is over: nothing of it happens any more.
+    /// Stops the timers of a term.
     pub(super) fn end_term(&mut self) {
         use Timer::{Gather, Quarantine, QuarantineRetry, Tidy};
         [Gather, Tidy, Quarantine, QuarantineRetry].into_iter().for_each(|timer| self.stop(timer));
     }
 
-    /// When it fires. None: it was not set, or there is more than one.
+    /// The timer's deadline. `None` if it is not set, or has several instances.
     pub(super) fn set_to(&self, timer: Timer) -> Option<Instant> {
         self.fires_at.get(timer as usize).copied().flatten()
     }
 
-    /// Whether it was set, and has run so long.
+    /// Whether the timer is set and has expired.
     pub(super) fn is_due(&self, now: Instant, timer: Timer) -> bool {
         self.fires_at[timer as usize].is_some_and(|at| at <= now)
     }
 
-    /// Whether it was set, and has not fired.
+    /// Whether the timer is set and has not expired.
     pub(super) fn is_running(&self, now: Instant, timer: Timer) -> bool {
         self.fires_at[timer as usize].is_some_and(|at| at > now)
     }

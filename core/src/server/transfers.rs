@@ -1,14 +1,12 @@
-//! What the server asks of the device and the network, and what comes back from the device.
+//! The server's device and network actions, and the handling of I/O completions.
 //!
 //! # Invariants
 //!
-//! * Nothing is submitted for the store or a merge unless the voter says that the server may act,
-//!   asked with the time of this very step.
-//! * What failed is submitted again, [`RETRIES_MAX`] times in a commit. A flush never is: it would
-//!   not tell that what the one before it lost is there.
-//! * A term's last flush comes when nothing of it is with the device any more.
-//!
-//! What this module deliberately doesn't know: what is read and written.
+//! * I/O of the store or a compaction is submitted only if `voter.may_act` holds at the time of the
+//!   current step.
+//! * A failed read or write is retried, up to [`RETRIES_MAX`] times in a commit. A failed flush is
+//!   never retried, because a later success would not prove that the earlier writes are durable.
+//! * A term's last flush is submitted only when `in_flight` is 0.
 
 use super::compaction::local::Merger;
 use super::timers::Timer;
@@ -19,36 +17,37 @@ use crate::store::Store;
 use heapless::Deque;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 
-/// Transfers submitted again, after they failed, for each commit.
+/// The maximum number of I/O retries for each commit.
 pub(super) const RETRIES_MAX: u32 = 64;
 /// The flush before a resignation. The voter's tags lie between the store's and this.
 const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
-const TAG_BULLETIN: Tag = Tag(TAG_FLUSH.0 + 1);
-/// Tags of the merge's writes begin here.
-const TAG_MERGE: Tag = Tag(TAG_BULLETIN.0 + 1);
-const _: () = assert!(TAG_MERGE.0.checked_add(Merger::TAGS).is_some());
+const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
+/// The first tag of the local compaction's writes.
+const TAG_COMPACTION: Tag = Tag(TAG_EPOCH.0 + 1);
+const _: () = assert!(TAG_COMPACTION.0.checked_add(Merger::TAGS).is_some());
 
-/// What a term has with the device.
+/// The device I/O of a term.
 #[derive(Default)]
 pub(super) struct Transfers<'m> {
-    /// Requests of the store and the merge, and the last flush, that have not completed.
+    /// Incomplete requests of the store and the local compaction, the epoch write and the last
+    /// flush.
     pub(super) in_flight: u32,
-    /// Reads and writes that failed, and are to be submitted again.
+    /// Failed reads and writes that wait to be retried.
     retries: Deque<Completion<'m>, 16>,
-    /// How many more may be, until the next commit is confirmed.
+    /// The retries allowed until the next commit is confirmed.
     pub(super) retries_left: u32,
     /// Something was written since the term began.
     pub(super) has_written: bool,
 }
 
 impl<'m> Server<'m> {
-    /// Decides what is submitted, closed and listened at.
+    /// Queues the next device and network actions.
     pub(super) fn step_actions(&mut self, now: Instant) -> More {
         while !self.actions.is_full() {
             let Some(action) = self.next_action(now) else { return More::No };
-            assert!(self.actions.push_back(action).is_ok(), "room was looked for");
+            assert!(self.actions.push_back(action).is_ok(), "capacity was checked");
         }
-        // The driver takes these first.
+        // The driver must drain the queue first.
         More::Yes
     }
 
@@ -71,20 +70,20 @@ impl<'m> Server<'m> {
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
-        let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_BULLETIN, op });
+        let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
         let request = request.or_else(|| self.store.poll_request());
-        let request = request.or_else(|| self.office.merger.poll_request(TAG_MERGE))?;
+        let request = request.or_else(|| self.office.merger.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
         self.transfers.has_written |= matches!(request.op, BlockOp::Write(..));
         Some(Action::Block(request))
     }
 
-    /// The device has done something, or failed to.
+    /// Handles an I/O completion.
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
         if done.tag == TAG_FLUSH {
             self.transfers.in_flight -= 1;
             self.on_flushed(now, &done);
-        } else if done.tag == TAG_BULLETIN {
+        } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
             self.on_bulletin(now, done);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
@@ -96,29 +95,29 @@ impl<'m> Server<'m> {
             && !self.transfers.retries.is_full()
         {
             self.transfers.retries_left -= 1;
-            assert!(self.transfers.retries.push_back(done).is_ok(), "it is not full");
+            assert!(self.transfers.retries.push_back(done).is_ok(), "capacity was checked");
         } else {
             self.on_transferred(done);
         }
     }
 
-    /// A transfer of the store, or a write of the merge, has ended for good.
+    /// Delivers the final result of a request of the store or the local compaction.
     fn on_transferred(&mut self, done: Completion<'m>) {
         self.transfers.in_flight -= 1;
-        match done.tag >= TAG_MERGE {
-            true => self.office.merger.handle_completion(TAG_MERGE, done),
+        match done.tag >= TAG_COMPACTION {
+            true => self.office.merger.handle_completion(TAG_COMPACTION, done),
             false => self.store.handle_completion(done),
         }
     }
 
-    /// What failed isn't tried again: the term is over.
+    /// Fails the pending retries at the end of a term.
     pub(super) fn give_up_retries(&mut self) {
         while let Some(failed) = self.transfers.retries.pop_front() {
             self.on_transferred(failed);
         }
     }
 
-    /// Submits the last flush of a term, if there is room.
+    /// Submits the last flush of a term, if the action queue has room.
     pub(super) fn flush(&mut self) {
         let request = BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush };
         if self.actions.push_back(Action::Block(request)).is_ok() {

@@ -1,31 +1,29 @@
-//! What is kept from being used again, because somebody reads an older root.
+//! Deferred frees: freed space that is withheld from reuse while readers have older roots pinned.
 //!
 //! ```text
-//!              keep(Some)                  a list can't be noted, or its blocks are needed
-//!   Nothing ----------------> Keeping ---------------------------------------------------+
-//!      ^                       |   ^ keep(Some): for more readers, or fewer              |
-//!      |      keep(None)       |   |                                                     |
-//!      +-----------------------+---+                         Keeping nothing, and lost <-+
+//!              pinned                      the table is full, or the space is needed
+//!   Nothing ----------------> Deferring --------------------------------------------------+
+//!      ^                       |   ^ the pinned range changes                             |
+//!      |      unpinned         |   |                                                      |
+//!      +-----------------------+---+                          Nothing deferred, is_lost <-+
 //! ```
 //!
-//! A root leads to nodes and runs. A node is freed by the commit that copies or drops it, a run by
-//! the one that merges it. Without readers the nodes that commit n frees are the first that commit
-//! n + 1 writes, and runs are free a few commits later. For readers, what they may come to is put
-//! on lists of freed extents, which are noted here, and nobody takes from a list that is noted.
+//! A root references nodes and runs. A node is freed by the commit that copies or drops it, and a
+//! run by the commit that compacts it. Without readers, commit n + 1 first reuses the nodes that
+//! commit n freed, and runs are free a few commits later. With readers, whatever they may reach
+//! goes onto freed lists that are registered here, and a registered list is not drained.
 //!
 //! # Invariants
 //!
-//! * While it keeps, nothing is written to a block that a root leads to which is read: one of a
-//!   commit from `since` on that no reader has excluded.
-//! * What a root of commit c leads to was freed by a commit behind c: a node of version c or less,
-//!   or a run whose number was given out by then. All else is none of a reader's, and is used again
-//!   as ever. So what is kept is bounded by what the roots lead to, however much is written
-//!   meanwhile, apart from runs that share a list with them.
-//! * Nothing of this is durable: with the term it is gone, and the lists are lists as others.
-//! * It is given up, for all readers at once, when a list can't be noted, when a commit would have
-//!   less than its least reserve without what is kept, and when nothing else is free.
-//!
-//! What this module deliberately doesn't know: who reads, and for how long.
+//! * While `pinned` is set, no block is overwritten that a root of a commit from `since` to `upto`
+//!   references.
+//! * What the root of commit c references is freed by a commit after c, and is a node of version c
+//!   or less, or a run whose id was assigned by then. All other space is reused as usual. The
+//!   deferred space is therefore bounded by what the pinned roots reference, however much is
+//!   written meanwhile, plus the runs that share a list with it.
+//! * This state is not durable. When the term ends, the deferred lists become ordinary ones.
+//! * All pins are lost at once when the table is full, when a commit would have less than its
+//!   minimum reserve without the deferred space, or when no other space is free.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
@@ -33,54 +31,54 @@ use crate::format::records::FreedKey;
 use crate::format::{CommitNo, RunId};
 use crate::mutant::{Mutant, is_active};
 
-/// Lists that can be noted. As many as are entered into the free trees within the commits that a
-/// list may wait, once nobody reads any more.
+/// The maximum number of deferred lists: as many as can be drained within the age limit of a list,
+/// after the last reader has ended.
 pub const LISTS_MAX: u32 = 512;
 
-/// What readers may come to.
+/// The roots and runs that readers may reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keeping {
-    /// Roots of this commit and later ones: what it and those before it have freed is none of them.
+    /// The oldest pinned commit. What it and earlier commits freed is in no pinned root.
     pub since: CommitNo,
-    /// Of them, those up to this commit's; the greatest number if not all readers have chosen.
+    /// The newest pinned commit; the maximum value while a reader has not chosen its root.
     pub upto: CommitNo,
-    /// Runs with a smaller number than this.
+    /// Runs with a lower id than this are pinned.
     pub runs: RunId,
 }
 
-/// A list of freed extents that nobody takes from.
+/// A freed list that is not drained.
 #[derive(Debug, Clone, Copy, Default)]
-struct Noted {
+struct DeferredList {
     commit: u64,
     part: u32,
     blocks: u64,
 }
 
-impl Noted {
+impl DeferredList {
     fn key(&self) -> (u64, u32) {
         (self.commit, self.part)
     }
 }
 
-/// What is kept.
+/// The deferred lists, and the pinned range that they serve.
 pub struct Kept<'m> {
-    keeping: Option<Keeping>,
-    /// In the order of their keys.
-    lists: &'m mut [Noted],
+    pinned: Option<Keeping>,
+    /// In key order.
+    lists: &'m mut [DeferredList],
     len: usize,
-    /// On all of them.
+    /// The total blocks of all lists.
     blocks: u64,
-    /// It was given up.
+    /// The pins were dropped.
     is_lost: bool,
-    /// Where the first list stood that was noted and isn't any more.
+    /// The key of the first list that was released and not yet reported.
     released: Option<FreedKey>,
 }
 
 impl<'m> Kept<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Kept<'m>, ArenaFull> {
         Ok(Kept {
-            keeping: None,
-            lists: arena.slice(LISTS_MAX, |_| Noted::default())?,
+            pinned: None,
+            lists: arena.slice(LISTS_MAX, |_| DeferredList::default())?,
             len: 0,
             blocks: 0,
             is_lost: false,
@@ -88,98 +86,101 @@ impl<'m> Kept<'m> {
         })
     }
 
-    /// Forgets everything: the term is over.
+    /// Clears all state at the end of a term.
     pub(super) fn reset(&mut self) {
-        (self.keeping, self.len, self.blocks) = (None, 0, 0);
+        (self.pinned, self.len, self.blocks) = (None, 0, 0);
         (self.is_lost, self.released) = (false, None);
     }
 
-    /// Readers have come, gone, or said what they read.
-    pub(super) fn keep(&mut self, keeping: Option<Keeping>) {
-        self.keeping = keeping;
-        let since = keeping.map_or(u64::MAX, |keeping| keeping.since.0);
-        let over = self.noted().partition_point(|list| list.commit <= since);
-        if let Some(first) = self.noted()[..over].first().copied() {
+    /// Sets the pinned range, and releases the lists that it no longer covers.
+    pub(super) fn keep(&mut self, pinned: Option<Keeping>) {
+        self.pinned = pinned;
+        let since = pinned.map_or(u64::MAX, |pinned| pinned.since.0);
+        let over = self.deferred().partition_point(|list| list.commit <= since);
+        if let Some(first) = self.deferred()[..over].first().copied() {
             let first = FreedKey { commit: first.commit.into(), part: first.part.into() };
-            // What was released before and not asked for stands in front of it.
+            // An earlier release that has not been reported has a lower key.
             self.released.get_or_insert(first);
         }
         self.lists.copy_within(over..self.len, 0);
         self.len -= over;
-        self.blocks = self.noted().iter().map(|list| list.blocks).sum();
+        self.blocks = self.deferred().iter().map(|list| list.blocks).sum();
     }
 
-    /// Keeps nothing any more, although it is read.
+    /// Drops all pins and releases all lists, although readers are active.
     pub(crate) fn give_up(&mut self) {
-        if self.keeping.is_some() {
+        if self.pinned.is_some() {
             self.keep(None);
             self.is_lost = true;
         }
     }
 
-    /// Whether it was given up since it was asked last: no reader can rely on anything.
+    /// Whether the pins were dropped since the last call. If so, no reader's pin is valid.
     pub(crate) fn take_lost(&mut self) -> bool {
         core::mem::take(&mut self.is_lost)
     }
 
-    /// The first of the lists that are not noted any more since it was asked last.
+    /// The first list released since the last call.
     pub(crate) fn take_released(&mut self) -> Option<FreedKey> {
         self.released.take()
     }
 
-    /// Nodes of versions up to this one are kept if this commit frees them; 0: none.
+    /// The highest version of the nodes that must be deferred if `commit` frees them; 0 for none.
     #[must_use]
     pub(super) fn version(&self, commit: CommitNo) -> u64 {
-        self.behind(commit).map_or(0, |keeping| keeping.upto.0)
+        self.pinned_before(commit).map_or(0, |pinned| pinned.upto.0)
     }
 
-    /// Whether this commit's list of what was made of these runs is to be noted.
+    /// Whether the list must be deferred on which `commit` frees these runs.
     #[must_use]
     pub(crate) fn has_any(&self, commit: CommitNo, mut runs: impl Iterator<Item = RunId>) -> bool {
-        self.behind(commit).is_some_and(|keeping| runs.any(|run| run < keeping.runs))
+        self.pinned_before(commit).is_some_and(|pinned| runs.any(|run| run < pinned.runs))
     }
 
-    /// What is kept of that which this commit frees.
-    fn behind(&self, commit: CommitNo) -> Option<Keeping> {
-        self.keeping.filter(|keeping| keeping.since < commit && !is_active(Mutant::PinIgnored))
+    /// The pinned range, if it applies to what `commit` frees.
+    fn pinned_before(&self, commit: CommitNo) -> Option<Keeping> {
+        self.pinned.filter(|pinned| pinned.since < commit && !is_active(Mutant::PinIgnored))
     }
 
-    /// Blocks on the lists that are noted.
+    /// The blocks in all deferred lists.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// Whether another list could not be noted.
+    /// Whether the table has no room for another list.
     #[must_use]
     pub(super) fn is_full(&self) -> bool {
         self.len == self.lists.len()
     }
 
-    /// Nobody takes from this list, the last there is.
+    /// Defers this list, which must be the newest.
     pub(crate) fn note(&mut self, key: &FreedKey, extents: &[Extent]) {
-        if self.keeping.is_none() {
+        if self.pinned.is_none() {
             return;
         }
         if self.is_full() {
             return self.give_up();
         }
         let blocks = extents.iter().map(Extent::len).sum();
-        let list = Noted { commit: key.commit.get(), part: key.part.get(), blocks };
-        assert!(self.noted().last().is_none_or(|last| last.key() < list.key()), "lists count up");
+        let list = DeferredList { commit: key.commit.get(), part: key.part.get(), blocks };
+        assert!(
+            self.deferred().last().is_none_or(|last| last.key() < list.key()),
+            "list keys must increase"
+        );
         self.lists[self.len] = list;
         self.len += 1;
         self.blocks += blocks;
     }
 
-    /// Whether nobody takes from this list.
+    /// Whether this list is deferred.
     #[must_use]
     pub(crate) fn has(&self, key: &FreedKey) -> bool {
         let key = (key.commit.get(), key.part.get());
-        self.noted().binary_search_by_key(&key, Noted::key).is_ok()
+        self.deferred().binary_search_by_key(&key, DeferredList::key).is_ok()
     }
 
-    fn noted(&self) -> &[Noted] {
+    fn deferred(&self) -> &[DeferredList] {
         &self.lists[..self.len]
     }
 }

@@ -1,4 +1,5 @@
-//! What a request changes in the trees, described once: all of it is planned, and then all is made.
+//! A request's changes to the trees, described once. All are planned first, and then all are
+//! applied.
 //!
 //! ```text
 //! let mut edits = store.edits();
@@ -10,12 +11,10 @@
 //!
 //! # Invariants
 //!
-//! * Plan and update walk the same list, so neither can have a key that the other hasn't.
-//! * A key's type says which tree it belongs to.
-//! * At most one extent is taken out of free space or given back: see [`crate::alloc`].
-//! * Runs in each level and lists freed by the open commit are counted here and nowhere else.
-//!
-//! What this module deliberately doesn't know: what the records mean.
+//! * Planning and applying walk the same list, so they cover the same keys.
+//! * A key's type determines its tree.
+//! * At most one extent is allocated or freed: see [`crate::alloc`].
+//! * The runs in each level and the freed lists of the open commit are counted only here.
 
 use super::trees::Trees;
 use crate::alloc::Replacement;
@@ -30,7 +29,7 @@ use crate::lsm::manifest::{Change, count_edit};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// A key, and with it the tree that it is in.
+/// A key together with its tree.
 #[derive(Debug, Clone, Copy)]
 pub enum Place {
     /// In the manifest.
@@ -71,12 +70,12 @@ impl Place {
     }
 }
 
-/// What becomes of free space.
+/// The change to the free space.
 #[derive(Debug, Clone, Copy, Default)]
 enum Space {
     #[default]
-    Stays,
-    /// This part of a free extent is taken.
+    Unchanged,
+    /// This part of a free extent is allocated.
     Taken {
         whole: Extent,
         part: Extent,
@@ -84,51 +83,51 @@ enum Space {
     Given(Extent),
 }
 
-/// A description of what changes together. See the module.
+/// A set of changes that are applied atomically. See the module.
 #[derive(Default)]
 pub struct Edits<'a> {
     space: Space,
     keys: Vec<(Place, Edit<'a>), { UPDATES_MAX as usize }>,
-    /// None if nothing is to be [freed](Edits::free).
+    /// The key of the next freed list. `None` if the edits cannot [free](Edits::free) extents.
     next_freed: Option<FreedKey>,
     freed_blocks: u64,
 }
 
 impl<'a> Edits<'a> {
-    /// Nothing yet. The next list of extents that the open commit frees has this key.
+    /// An empty set. `next_freed` is the key of the open commit's next freed list.
     #[must_use]
     pub fn new(next_freed: FreedKey) -> Edits<'a> {
         Edits { next_freed: Some(next_freed), ..Edits::default() }
     }
 
-    /// This key is inserted, which must not be there.
+    /// Inserts a key, which must not exist.
     pub fn insert(&mut self, key: impl Into<Place>, value: &'a [u8]) {
         self.push(key.into(), Edit::Insert(value));
     }
 
-    /// The value of this key is replaced, which must be there.
+    /// Replaces the value of a key, which must exist.
     pub fn replace(&mut self, key: impl Into<Place>, value: &'a [u8]) {
         self.push(key.into(), Edit::Replace(value));
     }
 
-    /// This key is inserted, or its value replaced.
+    /// Inserts a key or replaces its value.
     pub fn put(&mut self, key: impl Into<Place>, value: &'a [u8]) {
         self.push(key.into(), Edit::Put(value));
     }
 
-    /// This key is deleted, which must be there.
+    /// Deletes a key, which must exist.
     pub fn delete(&mut self, key: impl Into<Place>) {
         self.push(key.into(), Edit::Delete);
     }
 
-    /// Runs go and come.
+    /// Adds and removes runs in the manifest.
     pub fn change(&mut self, change: &Change<'a>) {
         for (key, edit) in change.edits() {
             self.push(key.into(), edit);
         }
     }
 
-    /// These extents, ascending, become a list of what the open commit has freed. The list's key.
+    /// Adds a freed list with these ascending extents to the open commit. Returns the list's key.
     pub fn free(&mut self, extents: &'a [Extent]) -> FreedKey {
         let next = self.next_freed.as_mut().expect("the next list's key is known");
         let key = *next;
@@ -138,39 +137,41 @@ impl<'a> Edits<'a> {
         key
     }
 
-    /// `part` is taken out of the free extent `whole`, as it was found in this run.
+    /// Allocates `part` of the free extent `whole`, which was found in the same attempt.
     pub fn take(&mut self, whole: Extent, part: Extent) {
-        assert!(matches!(self.space, Space::Stays), "one extent at a time");
+        assert!(matches!(self.space, Space::Unchanged), "one extent at a time");
         self.space = Space::Taken { whole, part };
     }
 
-    /// This extent is free. [`Error::Exists`](crate::error::Error::Exists): some of it was.
+    /// Adds an extent to the free trees. Applying fails with
+    /// [`Error::Exists`](crate::error::Error::Exists) if part of it is already free.
     pub fn give(&mut self, extent: Extent) {
-        assert!(matches!(self.space, Space::Stays), "one extent at a time");
+        assert!(matches!(self.space, Space::Unchanged), "one extent at a time");
         self.space = Space::Given(extent);
     }
 
-    /// Free space stays as it is after all.
+    /// Cancels the change to the free space.
     pub fn give_nothing(&mut self) {
-        self.space = Space::Stays;
+        self.space = Space::Unchanged;
     }
 
     fn push(&mut self, place: Place, edit: Edit<'a>) {
-        self.keys.push((place, edit)).expect("no more than a plan may have");
+        self.keys.push((place, edit)).expect("at most UPDATES_MAX edits");
     }
 
-    /// Lists that the open commit has freed, with these.
+    /// The number of freed lists of the open commit, including those of these edits.
     pub(super) fn freed_lists(&self) -> Option<u32> {
         self.next_freed.map(|next| next.part.get())
     }
 
-    /// The blocks on the lists of freed extents after these edits, if there were so many before.
+    /// The blocks in the freed lists after these edits, given the number `before` them.
     pub(super) fn count_freed(&self, before: u64) -> u64 {
         let entered = if let Space::Given(extent) = self.space { extent.len() } else { 0 };
         (before + self.freed_blocks).saturating_sub(entered)
     }
 
-    /// Plans it all, makes sure of what that needs, and makes it. Until then nothing has changed.
+    /// Plans all edits, reserves the blocks that they need, and applies them. A failure changes
+    /// nothing.
     pub(super) fn make(
         &self,
         trees: &mut Trees,
@@ -180,7 +181,7 @@ impl<'a> Edits<'a> {
         self.make_once(trees, cache, pins, |cache, plan, pins| cache.reserve(plan, pins))
     }
 
-    /// As [`make`](Self::make), with what is kept back for the end of the commit.
+    /// Like [`make`](Self::make), but may use the margin reserved for finalizing the commit.
     pub(super) fn make_closing(
         &self,
         trees: &mut Trees,
@@ -190,7 +191,7 @@ impl<'a> Edits<'a> {
         self.make_once(trees, cache, pins, |cache, plan, pins| cache.reserve_closing(plan, pins))
     }
 
-    /// As [`make`](Self::make), once this has made sure of what the plan needs.
+    /// Like [`make`](Self::make), with `reserve` making the reservation.
     pub(super) fn make_once(
         &self,
         trees: &mut Trees,
@@ -213,7 +214,7 @@ impl<'a> Edits<'a> {
         pins: &mut Pins<'_>,
     ) -> Result<Option<Replacement>, Stop> {
         let space = match self.space {
-            Space::Stays => None,
+            Space::Unchanged => None,
             Space::Taken { whole, part } => {
                 Some(trees.free.plan_take(whole, part, plan, cache, pins)?)
             }

@@ -1,20 +1,17 @@
-//! Whose late writes need not be feared any more: leaders of earlier rounds that are proven gone.
-//!
-//! What this module deliberately doesn't know: who reads the quorum area, and what is done with the
-//! proof.
+//! The set of fenced leaders: those of earlier rounds whose writes can no longer arrive.
 
 use crate::format::quorum::SLOTS;
 use heapless::Vec;
 
-/// Which leaders of earlier rounds are proven gone: nothing that one of them has submitted can
-/// still reach the disk.
+/// The leaders of earlier rounds that are known to be fenced: none of their submitted I/O can still
+/// reach the device.
 ///
-/// The proof is the quorum area, as it was read after our own claim was durable. Whoever leads a
-/// round has made its claim durable before it was elected, and had read no claim of ours by then;
-/// nobody that reads ours is elected in an earlier round. So who could still write for a round says
-/// so in its own slot: it claims that round, or leads it. A slot that has resigned, or has claimed
-/// a later round since, has nothing of the earlier one in flight, whether it is the same voter or
-/// another that was started in its place: that is what a voter answers for when it writes.
+/// The evidence is a scan of the quorum area made after this server's claim was durable. The leader
+/// of any round made its claim durable before it was elected, and had not seen this server's claim
+/// by then; a voter that sees it is never elected in an earlier round. Any server that can still
+/// write for a round therefore shows that in its slot, which claims or leads that round. A slot
+/// that has resigned or claimed a later round has no I/O of the earlier round in flight, whether it
+/// holds the same voter or a replacement. Every voter guarantees that when it writes its slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gone {
     known: bool,
@@ -22,26 +19,26 @@ pub struct Gone {
 }
 
 impl Gone {
-    /// Nothing is known of anybody.
+    /// The empty set, used when the state of the slots is unknown.
     pub const NOBODY: Gone = Gone { known: false, acting: Vec::new() };
 
-    /// All but the leaders of these rounds: one for each slot at the most.
+    /// All leaders except those of these rounds, of which there is at most one for each slot.
     #[must_use]
     pub fn all_but(rounds: impl IntoIterator<Item = u64>) -> Gone {
-        let mut gone = Gone { known: true, acting: Vec::new() };
+        let mut fenced = Gone { known: true, acting: Vec::new() };
         for round in rounds {
-            gone.known &= gone.acting.push(round).is_ok();
+            fenced.known &= fenced.acting.push(round).is_ok();
         }
-        gone
+        fenced
     }
 
-    /// Whether the leader of this round, if it had one, is proven gone.
+    /// Whether the leader of this round, if it had one, is fenced.
     #[must_use]
     pub fn has(&self, round: u64) -> bool {
         self.acting().is_some_and(|acting| !acting.contains(&round))
     }
 
-    /// The rounds whose leaders are not, if anything is known.
+    /// The rounds whose leaders are not fenced. `None` if the state of the slots is unknown.
     #[must_use]
     pub fn acting(&self) -> Option<&[u64]> {
         self.known.then_some(&self.acting)

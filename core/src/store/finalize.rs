@@ -1,26 +1,25 @@
-//! The end of a commit: where the blocks it freed go, and where the next commit's come from.
+//! Commit finalization: records the blocks that the commit freed, and collects the next commit's
+//! reserve.
 //!
 //! # Invariants
 //!
-//! * The next reserve consists of blocks that nothing refers to once this commit is durable: what
-//!   is left of this one's reserve, what this commit has freed of its trees, and extents that this
-//!   commit takes out of the free tree. None of these last is written in this commit, because no
-//!   durable root names them yet.
-//! * It fits the root: at most [`RESERVE_EXTENTS`] pieces.
-//! * When nothing is free, what a leader might have written who is proven gone is taken too: a
-//!   volume whose leaders died one after the other gets its space back though no request has room.
-//! * Settling ends. A tree's node is copied once in a commit, so each round of changes frees fewer
-//!   blocks than the one before, down to none; and each list that is put away takes more pieces
-//!   than putting it away makes.
-//! * Nodes that merged away leave single blocks of this commit's reserve behind. As many of them as
-//!   are too many pieces are given up and put away. The reserve is filled up before, not after:
-//!   that takes more blocks than the pieces that are left may have.
-//! * What settling may need is kept back from requests by [`MARGIN`].
-//! * What is kept for readers goes onto lists before all else, if without it the next reserve has
-//!   as many blocks as a commit must have; otherwise nothing is kept any more, and it is part of
-//!   the reserve. So a commit never has less because somebody reads.
-//!
-//! What this module deliberately doesn't know: how a commit is written.
+//! * The next reserve consists of blocks that are unreferenced once this commit is durable: the
+//!   rest of this commit's reserve, the tree nodes that it freed, and extents that it allocates
+//!   from the free trees. This commit writes none of those extents, because no durable root names
+//!   them.
+//! * The reserve fits the root: it has at most [`RESERVE_EXTENTS`] extents.
+//! * If no space is free, the quarantined space of fenced leaders is used. A volume whose leaders
+//!   crashed in succession thus recovers its space even if no request has room to run.
+//! * Finalization terminates. A node is copied once in a commit, so each round of changes frees
+//!   fewer blocks than the previous one, down to none. Each list that is spilled to the freed tree
+//!   removes more extents than spilling it creates.
+//! * Nodes that were merged away leave single blocks in this commit's reserve. Those that exceed
+//!   the extent limit are freed and spilled. The reserve is refilled before that, not after,
+//!   because refilling needs more blocks than the remaining extents may have.
+//! * [`MARGIN`] reserves what finalization may need, so that requests cannot use it.
+//! * Blocks deferred for readers are spilled to freed lists first, provided that the next reserve
+//!   reaches its minimum without them. Otherwise the pins are dropped and the blocks join the
+//!   reserve. Readers therefore never reduce a commit's reserve.
 
 use super::deferred_frees::Kept;
 use super::edits::{Edits, Place};
@@ -35,100 +34,99 @@ use crate::format::root::RESERVE_EXTENTS;
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What requests leave for settling.
+/// The resources that requests leave for finalization.
 ///
 /// | for | blocks |
 /// |---|---|
 /// | taking an extent out of the free trees: a path and both siblings in one, two such paths in the other, and what may be split | 16 + 32 + 14 |
-/// | up to 24 lists put away at the right edge of the tree of freed extents: a path, and a leaf and its parents for every fourth | 6 + 12 |
+/// | up to 24 lists spilled at the right edge of the tree of freed extents: a path, and a leaf and its parents for every fourth | 6 + 12 |
 /// | | 80 |
 pub const MARGIN: Margin = Margin { dirty: 80, blocks: 80, freed: 80 };
 
-/// With fewer blocks than this the reserve is filled up: what the largest transaction and settling
-/// may take, and a merge's change, whose path in the manifest is no longer than four blocks: that
-/// is a million runs.
+/// The reserve is refilled below this size. It covers the largest transaction, finalization, and a
+/// compaction's change to a manifest of height four, which holds a million runs.
 pub const RESERVE_MIN: u64 = 448;
-/// How large it is made then.
+/// The size of a refill.
 pub const RESERVE_TARGET: u64 = 640;
-/// With more blocks than this some are put away.
+/// Above this size, freed blocks are spilled to freed lists.
 pub const RESERVE_MAX: u64 = 1024;
 
-/// Free blocks that nothing is lent from. They are for reserves: with them a full volume can be
-/// deleted from, and several leaders in a row can take over although none of those before them is
-/// proven gone.
+/// Free blocks that are never lent. They supply commit reserves, so that files can be deleted from
+/// a full volume, and several leaders in a row can take over while none of their predecessors is
+/// fenced.
 pub const FREE_MIN: u64 = 4 * RESERVE_TARGET;
 
-/// Pieces the reserve may have before settling puts some away. The rest of the root's room is for
-/// the extents taken last, and for what that frees.
+/// The number of extents in the reserve above which finalization spills some. The rest of the
+/// root's capacity is for the last refill, and for the blocks that it frees.
 const PIECES_MAX: usize = RESERVE_EXTENTS - 24;
 
-/// What putting lists away may take: see [`MARGIN`].
+/// The blocks that spilling lists may need: see [`MARGIN`].
 const LISTS_BLOCKS: u64 = 18;
 
 /// The extents of a reserve, as they are collected.
 pub type Reserve = Vec<Extent, RESERVE_EXTENTS>;
 
-/// What one commit's settling has done so far.
+/// The progress of one commit's finalization.
 #[derive(Debug, Default)]
 pub struct Settling {
     /// Extents for the next commit that this one must not write.
     pub(super) taken: Vec<Extent, 4>,
-    /// Nothing is left to be taken.
+    /// No more space is available for the reserve.
     exhausted: bool,
-    /// Lists put away in this commit, by requests too.
+    /// The freed lists created in this commit, including those of requests.
     lists: u32,
 }
 
-/// What a commit has freed: this pile of it goes onto a list.
+/// A class of the blocks that a commit has freed.
 #[derive(Debug, Clone, Copy)]
-enum Pile {
-    /// What nobody reads.
-    Freed,
-    /// What is kept for readers.
-    Kept,
+enum FreedClass {
+    /// Blocks that no reader has pinned.
+    Unpinned,
+    /// Blocks that are deferred for readers.
+    Deferred,
 }
 
-/// What is known of those who led before.
+/// The known state of the earlier leaders.
 #[derive(Debug, Clone, Default)]
 pub struct Earlier {
-    /// Leaders of rounds before this one.
+    /// The current round. Earlier leaders have lower ones.
     pub than: u64,
-    /// Which of them are gone.
+    /// The earlier leaders that are fenced.
     pub gone: Gone,
 }
 
 impl Settling {
-    /// Lists of extents freed by this commit so far: the number of the next one.
+    /// The number of freed lists in this commit so far, which is the part number of the next one.
     #[must_use]
     pub fn lists(&self) -> u32 {
         self.lists
     }
 
-    /// There are so many lists now, those of this commit's requests included.
+    /// Sets the number of freed lists, including those of this commit's requests.
     pub fn count_lists(&mut self, lists: u32) {
         self.lists = lists;
     }
 
-    /// Whether nothing more could be found for the next reserve.
+    /// Whether no more space was found for the next reserve.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.exhausted
     }
 
-    /// Does what is left to be done, and gives the next commit's reserve. Run again from the top
-    /// when it was stopped for a block.
+    /// Finishes the commit and returns the next commit's reserve. Restartable: run it again after
+    /// it has waited for a block.
     pub fn run(
         &mut self,
         commit: CommitNo,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        kept: &mut Kept<'_>,
+        deferred: &mut Kept<'_>,
         earlier: &Earlier,
     ) -> Result<Reserve, Stop> {
         loop {
-            if kept.version(commit) == 0 {
-                // Nobody reads any more.
+            if deferred.version(commit) == 0 {
+                // No reader is left.
                 cache.space().forget_kept();
             }
             let blocks = self.blocks(cache);
@@ -142,15 +140,19 @@ impl Settling {
             };
             let may_fill = !self.exhausted && !self.taken.is_full();
             if freed && (pieces > PIECES_MAX || blocks > RESERVE_MAX) {
-                self.put_away(Pile::Freed, commit, trees, cache, pins, kept)?;
+                self.spill(FreedClass::Unpinned, commit, trees, cache, pins, deferred)?;
             } else if !space.kept().is_empty() {
                 match is_short {
-                    false => self.put_away(Pile::Kept, commit, trees, cache, pins, kept)?,
-                    true if may_fill => self.fill_up_beside(trees, cache, pins, kept, earlier)?,
-                    true => kept.give_up(),
+                    false => {
+                        self.spill(FreedClass::Deferred, commit, trees, cache, pins, deferred)?
+                    }
+                    true if may_fill => {
+                        self.refill_or_drop_pins(trees, cache, pins, deferred, earlier)?
+                    }
+                    true => deferred.give_up(),
                 }
             } else if is_short && may_fill {
-                self.fill_up(RESERVE_TARGET, trees, cache, pins, kept, earlier)?;
+                self.fill_up(RESERVE_TARGET, trees, cache, pins, deferred, earlier)?;
             } else if excess > 0 {
                 space.give_up(excess);
             } else {
@@ -160,89 +162,89 @@ impl Settling {
         }
     }
 
-    /// Blocks the next reserve has so far.
+    /// The size of the next reserve so far.
     fn blocks(&self, cache: &mut Cache<'_>) -> u64 {
         let taken: u64 = self.taken.iter().map(Extent::len).sum();
         let freed: u64 = cache.space().freed().iter().map(Extent::len).sum();
         cache.space().available() + freed + taken
     }
 
-    /// Puts a list of extents of this pile into the tree of freed extents.
-    fn put_away(
+    /// Moves one list of this class of extents into the freed tree.
+    fn spill(
         &mut self,
-        pile: Pile,
+        class: FreedClass,
         commit: CommitNo,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        kept: &mut Kept<'_>,
+        deferred: &mut Kept<'_>,
     ) -> Result<(), Stop> {
         let key = FreedKey { commit: commit.0.into(), part: self.lists.into() };
         let space = cache.space();
-        let piled = match pile {
-            Pile::Freed => space.freed(),
-            Pile::Kept => space.kept(),
+        let pending = match class {
+            FreedClass::Unpinned => space.freed(),
+            FreedClass::Deferred => space.kept(),
         };
-        let first = piled.len().saturating_sub(LIST_MAX);
-        let extents: Vec<Extent, LIST_MAX> = Vec::from_slice(&piled[first..]).expect("bounded");
+        let first = pending.len().saturating_sub(LIST_MAX);
+        let extents: Vec<Extent, LIST_MAX> = Vec::from_slice(&pending[first..]).expect("bounded");
         let mut edits = Edits::default();
         edits.insert(key, extents.as_bytes());
         let put = edits.make_once(trees, cache, pins, |cache, plan, pins| {
             let update = cache.reserve_closing(plan, pins)?;
-            // They leave the pile before the change adds what it frees itself.
+            // The extents are removed before the change adds the blocks that it frees itself.
             for extent in extents.iter().rev() {
                 let space = cache.space();
-                let popped = match pile {
-                    Pile::Freed => space.pop_freed(),
-                    Pile::Kept => space.pop_kept(),
+                let popped = match class {
+                    FreedClass::Unpinned => space.pop_freed(),
+                    FreedClass::Deferred => space.pop_kept(),
                 };
                 assert_eq!(popped.as_ref(), Some(extent), "a reservation frees nothing");
             }
             Ok(update)
         });
-        match (put, pile) {
-            // Readers come last.
-            (Err(Stop::Fail(Error::NoSpace)), Pile::Kept) => {
-                kept.give_up();
+        match (put, class) {
+            // Readers have the lowest priority.
+            (Err(Stop::Fail(Error::NoSpace)), FreedClass::Deferred) => {
+                deferred.give_up();
                 return Ok(());
             }
-            (put, Pile::Freed | Pile::Kept) => put?,
+            (put, FreedClass::Unpinned | FreedClass::Deferred) => put?,
         }
         self.lists += 1;
-        match pile {
-            Pile::Freed => {}
-            Pile::Kept => kept.note(&key, &extents),
+        match class {
+            FreedClass::Unpinned => {}
+            FreedClass::Deferred => deferred.note(&key, &extents),
         }
         Ok(())
     }
 
-    /// Fills up the reserve because what is kept isn't part of it; or, if that can't be, has it be
-    /// part of it.
-    fn fill_up_beside(
+    /// Refills the reserve, which is short without the deferred blocks. If that fails, drops the
+    /// pins so that those blocks join the reserve.
+    fn refill_or_drop_pins(
         &mut self,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        kept: &mut Kept<'_>,
+        deferred: &mut Kept<'_>,
         earlier: &Earlier,
     ) -> Result<(), Stop> {
-        match self.fill_up(RESERVE_TARGET, trees, cache, pins, kept, earlier) {
-            Err(Stop::Fail(Error::NoSpace)) => kept.give_up(),
+        match self.fill_up(RESERVE_TARGET, trees, cache, pins, deferred, earlier) {
+            Err(Stop::Fail(Error::NoSpace)) => deferred.give_up(),
             filled => drop(filled?),
         }
         Ok(())
     }
 
-    /// Takes an extent for the next commit: a free one of at most this many blocks, one of what
-    /// earlier leaders might have written who are gone, or one that was freed by an earlier commit.
-    /// If nothing else is free, nothing is kept any more.
+    /// Allocates an extent for the next commit. Tries in order: a free extent of at most `blocks`,
+    /// the quarantined space of a fenced leader, and a freed list. The last of these drops all
+    /// pins.
     pub fn fill_up(
         &mut self,
         blocks: u64,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        kept: &mut Kept<'_>,
+        deferred: &mut Kept<'_>,
         earlier: &Earlier,
     ) -> Result<Option<Extent>, Stop> {
         let taken = match trees.free.find(blocks, cache, pins)? {
@@ -256,20 +258,20 @@ impl Settling {
             None => match take_quarantined(earlier, trees, cache, pins)? {
                 Some(extent) => Some(extent),
                 None => {
-                    kept.give_up();
+                    deferred.give_up();
                     take_freed(trees, cache, pins)?
                 }
             },
         };
         match taken {
-            Some(extent) => self.taken.push(extent).expect("asked only while there is room"),
+            Some(extent) => self.taken.push(extent).expect("the caller checked the capacity"),
             None => self.exhausted = true,
         }
         Ok(taken)
     }
 
-    /// Empties the commit's space into the next reserve. None: there are more pieces than fit,
-    /// which takes a volume so full and so fragmented that none could be put away.
+    /// Collects the commit's remaining space into the next reserve. `None` if it has too many
+    /// extents, which requires a volume so full and fragmented that none could be spilled.
     fn collect(&mut self, cache: &mut Cache<'_>) -> Option<Reserve> {
         let mut reserve = Reserve::new();
         let space = cache.space();
@@ -286,7 +288,7 @@ impl Settling {
     }
 }
 
-/// Takes the last extent of the oldest list of freed extents. None: there are no lists.
+/// Takes the last extent of the oldest freed list. `None` if there is no list.
 fn take_freed(
     trees: &mut Trees,
     cache: &mut Cache<'_>,
@@ -301,8 +303,8 @@ fn take_freed(
     take_last(key, &extents, trees, cache, pins).map(Some)
 }
 
-/// Takes the last extent of the first list of what earlier leaders might have written who are gone.
-/// None: there are no such lists.
+/// Takes the last extent of the first list quarantined for a fenced leader. `None` if there is no
+/// such list.
 fn take_quarantined(
     earlier: &Earlier,
     trees: &mut Trees,
@@ -336,7 +338,7 @@ fn take_quarantined(
     }
 }
 
-/// Takes the last of these extents, which the trees have at this key.
+/// Takes the last of `extents`, which are the list stored at `key`.
 fn take_last(
     key: impl Into<Place>,
     extents: &Vec<Extent, LIST_MAX>,
@@ -354,7 +356,7 @@ fn take_last(
     Ok(*last)
 }
 
-/// Joins ascending extents that touch.
+/// Merges adjacent extents of a sorted list.
 fn join(extents: &mut Reserve) {
     let mut kept = 0;
     for index in 1..extents.len() {
@@ -369,7 +371,7 @@ fn join(extents: &mut Reserve) {
     extents.truncate(kept + 1);
 }
 
-/// The block numbers of a reserve that a commit is given to write to.
+/// Gives the cache the reserve that a commit may write to.
 pub fn give(reserve: &[Extent], cache: &mut Cache<'_>) -> Result<(), Error> {
     cache.space().clear();
     for extent in reserve {

@@ -1,15 +1,13 @@
-//! What a client is lent of one pool: a set of extents, kept in a few lists of the tree of loans.
+//! A client's loans from one pool: a set of extents, stored in a few lists of the loan tree.
 //!
 //! # Invariants
 //!
-//! * The lists of a client and pool are numbered from 0 without gaps, and together ascend.
-//! * They are [`PARTS_MAX`] at the most, so that a request which changes all pools of a client
-//!   still is one plan.
-//! * Extents that touch are one: who is lent two pieces in a row need not know where one ends.
-//! * A set is read, changed in memory, and written whole: what was taken out is out, and what could
-//!   not be taken out or does not fit has changed nothing in the tree.
-//!
-//! What this module deliberately doesn't know: what is lent to whom, and why.
+//! * The lists of a client and pool are numbered from 0 without gaps, and their extents ascend.
+//! * There are at most [`PARTS_MAX`] lists, so that a request that changes all pools of a client
+//!   fits one plan.
+//! * Adjacent extents are merged, so a client need not track the boundary between two loans.
+//! * A set is read, changed in memory and written as a whole. A failed addition or removal changes
+//!   nothing in the tree.
 
 use super::edits::Edits;
 use super::trees::Trees;
@@ -21,21 +19,21 @@ use crate::format::extents::{Extents, NotChanged};
 use crate::format::records::{LIST_MAX, LoanKey, Pool, list};
 use zerocopy::IntoBytes;
 
-/// Lists of one client and pool.
+/// The maximum number of lists of one client and pool.
 pub const PARTS_MAX: usize = 3;
-/// Extents of one client and pool.
+/// The maximum number of extents of one client and pool.
 pub const EXTENTS_MAX: usize = PARTS_MAX * LIST_MAX;
-/// With this many extents a client is lent no more of the pool: the rest is room for the holes that
-/// its transactions make.
+/// A client with this many extents gets no more loans from the pool. The remaining capacity is for
+/// the extents that its transactions split.
 pub const EXTENTS_HIGH: usize = EXTENTS_MAX / 2;
 
-/// What a client is lent of one pool, in memory.
+/// An in-memory copy of a client's loans from one pool.
 #[derive(Debug, Default)]
 pub struct Loans {
     extents: Extents<[Extent; EXTENTS_MAX]>,
-    /// Lists there are in the tree.
+    /// The number of lists in the tree.
     parts: usize,
-    /// The changes of the set when it was read.
+    /// The set's change count when it was read.
     read: u64,
 }
 
@@ -74,18 +72,18 @@ impl Loans {
         self.extents.extents()
     }
 
-    /// How many blocks, or numbers, they have.
+    /// The total number of blocks or ids.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.extents.count()
     }
 
-    /// Adds an extent of which nothing is lent.
+    /// Adds an extent that overlaps no loan.
     pub fn add(&mut self, extent: Extent) -> Result<(), NotChanged> {
         self.extents.add(extent)
     }
 
-    /// Takes an extent out, which may lie within one that was lent.
+    /// Removes an extent, which may be part of a lent one.
     pub fn remove(&mut self, extent: Extent) -> Result<(), NotChanged> {
         self.extents.remove(extent)
     }

@@ -1,14 +1,15 @@
-//! The first commit of a term: what others may still write is put out of use.
+//! Takeover: the first commit of a term, which quarantines the space that earlier leaders may still
+//! write.
 //!
 //! # Invariants
 //!
-//! * What the root's leader may still be writing (its commit reserve), and what a leader of a round
-//!   between that one and ours may, goes into quarantine under its round; or, if that leader is
-//!   proven gone, it is free.
-//! * The first commit writes the takeover reserve of our round. If the root names none, because
-//!   more rounds than it names have ended before their first commit, it writes that of one of these
-//!   whose leader is proven gone.
-//! * It changes the trees of quarantined and freed extents, and takes one extent out of the free
+//! * The commit reserve of the root's leader, and the takeover reserves of the rounds between that
+//!   one and ours, are quarantined under their round. If that round's leader is fenced, they are
+//!   freed.
+//! * The first commit writes to the takeover reserve of our round. The root names none if too many
+//!   rounds have ended before their first commit; the commit then uses the reserve of one of those
+//!   rounds whose leader is fenced.
+//! * The commit changes the quarantine and freed trees, and allocates one extent from the free
 //!   trees. That fits a takeover reserve:
 //!
 //! | change | blocks at the most |
@@ -19,11 +20,9 @@
 //! | the same out of the tree by length: two paths, a sibling on each level, one split | 12 + 5 + 7 |
 //! | | 47 of [`TAKEOVER_BLOCKS`] |
 //!
-//! * Our round's pair of the ring is used only if all leaders of earlier rounds that have it too
-//!   are proven gone: by the quorum area, or because nothing of them is quarantined any more. Not
-//!   only the last of them: the one before may have stood still for two turns of the ring.
-//!
-//! What this module deliberately doesn't know: how a commit is written.
+//! * Our round's pair of the ring is used only if all earlier leaders with the same pair are
+//!   fenced, as shown by the quorum area or by the absence of their quarantined space. The latest
+//!   of them is not enough: an older one may have been paused for two turns of the ring.
 
 use super::deferred_frees::Kept;
 use super::edits::Edits;
@@ -40,12 +39,12 @@ use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What a takeover has done so far.
+/// The progress of a takeover.
 #[derive(Debug, Default)]
 pub struct TakeoverJob {
     term: Term,
     commit: CommitNo,
-    gone: Gone,
+    fenced: Gone,
     /// The round whose reserve this takeover writes.
     used: u64,
     step: Step,
@@ -53,35 +52,34 @@ pub struct TakeoverJob {
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Is the ring's pair ours to use?
+    /// Check that our pair of the ring is safe to use.
     #[default]
     Pair,
-    /// Put away this part of the root's commit reserve.
+    /// Quarantine or free this part of the root's commit reserve.
     Reserve(u16),
-    /// Put away the takeover reserve of this round.
+    /// Quarantine or free the takeover reserve of this round.
     Round(u64),
     /// Find the next commit's reserve.
     Fill,
 }
 
-/// How a takeover ended.
+/// The result of a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// All is done; this was taken for reserves, if anything was free.
+    /// It succeeded, and allocated this extent for reserves, if any space was free.
     Done(Option<Extent>),
-    /// A leader that isn't proven gone may still write our round's pair of the ring.
+    /// An unfenced leader may still write our round's pair of the ring.
     Unproven,
 }
 
 impl TakeoverJob {
-    /// Begins to take over from the leader of the root with this commit, in the takeover reserve of
-    /// the round `used`.
+    /// Begins a takeover in `commit`, which writes to the takeover reserve of round `used`.
     #[must_use]
-    pub fn begin(term: Term, commit: CommitNo, gone: Gone, used: u64) -> TakeoverJob {
-        TakeoverJob { term, commit, gone, used, step: Step::Pair }
+    pub fn begin(term: Term, commit: CommitNo, fenced: Gone, used: u64) -> TakeoverJob {
+        TakeoverJob { term, commit, fenced, used, step: Step::Pair }
     }
 
-    /// Does what is left. Run again from the top when it was stopped for a block.
+    /// Finishes the takeover. Restartable: run it again after it has waited for a block.
     pub fn run(
         &mut self,
         root: &Root,
@@ -89,7 +87,7 @@ impl TakeoverJob {
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        kept: &mut Kept<'_>,
+        deferred: &mut Kept<'_>,
     ) -> Result<Outcome, Stop> {
         let commit = self.commit;
         loop {
@@ -106,7 +104,7 @@ impl TakeoverJob {
                         None => Step::Round(root.term().round() + 1),
                         Some(list) => {
                             let round = root.term().round();
-                            let unowned = self.gone.has(round) || root.term() == Term::NONE;
+                            let unowned = self.fenced.has(round) || root.term() == Term::NONE;
                             if unowned || is_active(Mutant::ReserveNotQuarantined) {
                                 put_freed(commit, settling, list, trees, cache, pins)?;
                             } else {
@@ -118,7 +116,7 @@ impl TakeoverJob {
                 }
                 Step::Round(round) if round < self.term.round() && is_named(round, root) => {
                     match root.takeover(round).filter(|_| round != self.used) {
-                        Some(reserve) if self.gone.has(round) => {
+                        Some(reserve) if self.fenced.has(round) => {
                             put_freed(commit, settling, &[reserve], trees, cache, pins)?;
                         }
                         Some(reserve) => {
@@ -133,8 +131,8 @@ impl TakeoverJob {
                     let rounds = self.term.round() - root.term().round();
                     let rounds = rounds.min(TAKEOVER_ROUNDS as u64);
                     let blocks = RESERVE_TARGET + rounds * TAKEOVER_BLOCKS;
-                    let earlier = Earlier { than: self.term.round(), gone: self.gone.clone() };
-                    let taken = settling.fill_up(blocks, trees, cache, pins, kept, &earlier)?;
+                    let earlier = Earlier { than: self.term.round(), gone: self.fenced.clone() };
+                    let taken = settling.fill_up(blocks, trees, cache, pins, deferred, &earlier)?;
                     return Ok(Outcome::Done(taken));
                 }
             };
@@ -142,8 +140,8 @@ impl TakeoverJob {
         }
     }
 
-    /// Whether a leader that isn't proven gone may still write our pair of the ring. Work: a lookup
-    /// for each leader that something is quarantined of, if nothing else is known.
+    /// Whether an unfenced leader may still write our pair of the ring. If the state of the slots
+    /// is unknown, this costs one lookup for each leader with quarantined space.
     fn is_pair_shared(
         &self,
         root: &Root,
@@ -152,13 +150,13 @@ impl TakeoverJob {
         pins: &mut Pins<'_>,
     ) -> Result<bool, Stop> {
         let own = self.term.round();
-        if let Some(acting) = self.gone.acting() {
+        if let Some(acting) = self.fenced.acting() {
             let shares = |round: &u64| *round < own && (own - round).is_multiple_of(ROOT_PAIRS);
             return Ok(acting.iter().any(shares));
         }
         let last = own.saturating_sub(ROOT_PAIRS);
         if last >= root.term().round().max(1) {
-            // Nothing of who has led since the root's leader is quarantined yet.
+            // The rounds after the root's have no quarantined space yet.
             return Ok(true);
         }
         let mark = pins.mark();
@@ -174,27 +172,27 @@ impl TakeoverJob {
     }
 }
 
-/// Whether the root has a place for this round's reserve.
+/// Whether the root has an entry for this round's reserve.
 fn is_named(round: u64, root: &Root) -> bool {
     round - root.term().round() <= TAKEOVER_ROUNDS as u64
 }
 
-/// The round whose takeover reserve this term may write first: its own. If the root has none for
-/// it, that of a round whose leader is proven gone; but so might each leader have done that came
-/// before this one and had none either, so these must all be gone too.
+/// The round whose takeover reserve this term may write to, normally its own. If the root has none
+/// for it, a round whose leader is fenced. Any earlier leader without its own reserve may have
+/// chosen the same one, so all of those must be fenced too.
 #[must_use]
-pub fn usable_round(root: &Root, term: Term, gone: &Gone) -> Option<u64> {
+pub fn usable_round(root: &Root, term: Term, fenced: &Gone) -> Option<u64> {
     let (own, named) = (term.round(), root.term().round() + 1);
     let usable = |round: &u64| root.takeover(*round).is_some();
     if usable(&own) {
         return Some(own);
     }
-    let mut earlier = gone.acting()?.iter().filter(|round| (named..own).contains(round));
+    let mut earlier = fenced.acting()?.iter().filter(|round| (named..own).contains(round));
     let mut named = named..own.min(named + TAKEOVER_ROUNDS as u64);
-    named.find(|round| usable(round) && gone.has(*round)).filter(|_| earlier.all(usable))
+    named.find(|round| usable(round) && fenced.has(*round)).filter(|_| earlier.all(usable))
 }
 
-/// The first round, of this and later ones, of whose leader anything is quarantined.
+/// The first round at or after `round` whose leader has quarantined space.
 fn quarantined_from(
     round: u64,
     trees: &Trees,

@@ -1,6 +1,6 @@
-//! Leaders that come and go on one disk: each commits changes, is stopped anywhere, goes on when
-//! its successor is already at work, crashes, or loses power. After each of these what the disk
-//! holds is what a confirmed commit, or a later one, had made.
+//! Tests of successive leaders on one disk. Each commits changes, and may pause at any point,
+//! resume after its successor has started, crash or lose power. After each event the disk must hold
+//! the state of the last confirmed commit, or of a later one.
 
 extern crate std;
 
@@ -38,7 +38,7 @@ const LIMITS: Limits =
 const JOB: RequestId = RequestId { index: 0, generation: 0 };
 const REQUEST: RequestId = RequestId { index: 1, generation: 0 };
 
-/// What the leaders have recorded: extents lent, by a number.
+/// The loans that the leaders have recorded, by number.
 type Model = BTreeMap<u16, Vec<Extent>>;
 
 struct Rng(u64);
@@ -61,13 +61,13 @@ impl Rng {
 #[derive(Default)]
 struct Disk {
     blocks: BTreeMap<u64, Block>,
-    /// What stood where something was written since the last flush, oldest first.
+    /// The previous contents of the blocks written since the last flush, oldest first.
     unflushed: Vec<(u64, Option<Block>)>,
     /// Blocks that a confirmed commit has lent: a client may have data there.
     lent: BTreeSet<u64>,
     /// Blocks that a reader of an older root relies on.
     read: BTreeSet<u64>,
-    /// This block is read wrongly so many times more.
+    /// A block whose next reads are corrupted, and the number of those reads.
     misread: Option<(u64, u32)>,
 }
 
@@ -93,7 +93,7 @@ impl Disk {
         }
     }
 
-    /// Power fails: of what was not flushed, anything may be lost or half there.
+    /// Simulates a power failure: any unflushed write may be lost or torn.
     fn lose_power(&mut self, rng: &mut Rng) {
         for (blkno, old) in std::mem::take(&mut self.unflushed).into_iter().rev() {
             let old = old.unwrap_or(Block::ZERO);
@@ -115,10 +115,10 @@ struct Leader {
     pins: Pins<'static>,
     queue: Vec<BlockRequest<'static>>,
     term: Term,
-    /// As the open commit has it.
+    /// The state as of the open commit.
     model: Model,
-    /// What it is told of earlier leaders, once it has loaded.
-    asks_gone: bool,
+    /// Whether it learns which earlier leaders are fenced, once it has loaded.
+    knows_fenced: bool,
     woken: bool,
 }
 
@@ -144,12 +144,12 @@ impl Leader {
             queue: Vec::new(),
             term,
             model: Model::new(),
-            asks_gone: false,
+            knows_fenced: false,
             woken: false,
         }
     }
 
-    /// Submits what the store wants, and lets the disk do one request of those in flight.
+    /// Submits the store's requests, and completes one of those in flight.
     fn turn(&mut self, disk: &mut Disk, rng: &mut Rng) {
         while let Some(request) = self.store.poll_request() {
             self.queue.push(request);
@@ -195,7 +195,7 @@ impl Leader {
                     return Err(error);
                 }
                 Err(Stop::Wait(Wait::Commit)) => {
-                    // The commit is full: the rig ends it, and the request is given up.
+                    // The commit is full: the rig closes it and abandons the request.
                     self.store.cache.release(&mut self.pins);
                     self.pins.begin(REQUEST);
                     self.store.commit();
@@ -209,7 +209,7 @@ impl Leader {
                 }
             }
         }
-        panic!("a request that gets nowhere");
+        panic!("the request makes no progress");
     }
 
     /// The number for a list that is freed in this commit.
@@ -279,7 +279,7 @@ impl Leader {
         });
     }
 
-    /// The leader of this round is proven gone: what it could have written is free.
+    /// Frees the quarantined space of this round, whose leader is fenced.
     fn release_quarantine(&mut self, round: u64, disk: &mut Disk, rng: &mut Rng) {
         let Some(commit) = self.store.open_commit() else { return };
         let part = self.next_freed_list();
@@ -317,10 +317,10 @@ fn newest_root(disk: &Disk) -> Root {
     (0..64).filter_map(open).max_by_key(Root::rank).expect("a volume has a root")
 }
 
-/// Is shown each item of a tree.
+/// A visitor of each item of a tree.
 type Visit<'a> = dyn FnMut(&mut Census, &[u8], &[u8]) + 'a;
 
-/// What a walk over the whole volume finds.
+/// The owner of each block, found by a walk over the whole volume.
 struct Census {
     owners: Vec<Option<&'static str>>,
     loans: Model,
@@ -365,7 +365,7 @@ impl Census {
     }
 }
 
-/// Every block of the volume is in exactly one place; returns the loans.
+/// Asserts that every block of the volume has exactly one owner. Returns the loans.
 fn census(disk: &Disk, root: &RootBlock) -> Model {
     let mut census = Census { owners: vec![None; BLOCKS as usize], loans: Model::new() };
     let mut by_length = BTreeSet::new();
@@ -430,15 +430,15 @@ struct Counts {
 struct World {
     disk: Disk,
     rng: Rng,
-    /// Who leads, as far as it knows.
+    /// The most recently elected leader.
     leader: Option<Leader>,
-    /// Leaders that have a successor, and go on.
+    /// Leaders that have a successor, but still run.
     paused: Vec<Leader>,
     /// Requests of crashed nodes that may still reach the disk.
     stray: Vec<(u64, BlockRequest<'static>)>,
     /// Highest round claimed.
     claimed: u64,
-    /// Which state each commit made: it is known before its root is written.
+    /// The state of each commit, recorded before its root is written.
     states: BTreeMap<(Term, CommitNo), Model>,
     confirmed: (Term, CommitNo),
     counts: Counts,
@@ -491,36 +491,36 @@ impl World {
         let term = Term::new(self.claimed, self.rng.below(7) as u8);
         let chaos = self.rng.one_in(2).then(|| Chaos::new(self.rng.0, 6));
         let mut leader = Leader::new(term, chaos);
-        // Nobody else can write what the last leader could: it has crashed, and nothing strays.
+        // Two leaders in three learn which earlier leaders are fenced.
         leader.store.load();
-        leader.asks_gone = !self.rng.one_in(3);
+        leader.knows_fenced = !self.rng.one_in(3);
         self.leader = Some(leader);
         self.counts.takeovers += 1;
     }
 
-    fn is_gone(&self, round: u64) -> bool {
+    fn is_fenced(&self, round: u64) -> bool {
         !self.paused.iter().chain(&self.leader).any(|leader| leader.term.round() == round)
             && !self.stray.iter().any(|(owner, _)| *owner == round)
     }
 
-    /// What the quorum area would say: it has room for seven.
-    fn gone(&self) -> Gone {
+    /// The fenced leaders according to the quorum area, which has seven slots.
+    fn fenced(&self) -> Gone {
         let leaders = self.paused.iter().chain(&self.leader).map(|leader| leader.term.round());
         let acting: BTreeSet<u64> =
             leaders.chain(self.stray.iter().map(|(owner, _)| *owner)).collect();
         Gone::all_but(acting)
     }
 
-    /// Lets a leader do something. False: it is none any more.
+    /// Steps a leader. Returns false if it no longer leads.
     fn act(&mut self, leader: &mut Leader) -> bool {
         leader.turn(&mut self.disk, &mut self.rng);
         match leader.store.poll_event() {
             Some(StoreEvent::Loaded) => {
                 let root = leader.store.root().unwrap();
                 leader.model = self.states[&root.rank()].clone();
-                let gone = if leader.asks_gone { self.gone() } else { Gone::NOBODY };
+                let fenced = if leader.knows_fenced { self.fenced() } else { Gone::NOBODY };
                 let next = (leader.term, root.commit().next());
-                match leader.store.take_over(leader.term, &gone) {
+                match leader.store.take_over(leader.term, &fenced) {
                     Ok(()) => drop(self.states.insert(next, leader.model.clone())),
                     Err(TakeoverError::Round | TakeoverError::Late) => {
                         self.counts.refused += 1;
@@ -530,8 +530,8 @@ impl World {
             }
             Some(StoreEvent::Durable(commit)) => {
                 self.counts.commits += 1;
-                let looks = self.mutant != Some(RigMutant::AnswerBeforeLook);
-                if looks && self.claimed > leader.term.round() {
+                let checks_claims = self.mutant != Some(RigMutant::AnswerBeforeClaimCheck);
+                if checks_claims && self.claimed > leader.term.round() {
                     self.counts.deposed += 1;
                     return false;
                 }
@@ -549,7 +549,7 @@ impl World {
                 return false;
             }
             Some(StoreEvent::Failed(error)) => {
-                // Only under a successor may blocks change beneath a leader.
+                // A leader's blocks may change unexpectedly only if it has a successor.
                 assert!(
                     self.claimed > leader.term.round(),
                     "{}: {error:?} {:?}",
@@ -579,8 +579,8 @@ impl World {
             4 if self.claimed > 1 => {
                 let round = 1 + self.rng.below(self.claimed - 1);
                 let later = round > leader.term.round();
-                let unproven = self.mutant == Some(RigMutant::QuarantineEndsUnproven);
-                let proven = unproven || self.is_gone(round);
+                let unproven = self.mutant == Some(RigMutant::QuarantineEndsUnfenced);
+                let proven = unproven || self.is_fenced(round);
                 if !later && proven && round != leader.term.round() {
                     leader.release_quarantine(round, &mut self.disk, &mut self.rng);
                 }
@@ -634,7 +634,8 @@ impl World {
                 self.check();
             }
             4 => {
-                // Who is paused on another host has no power failure; the device has.
+                // A power failure of the device also ends the leaders that are paused on other
+                // hosts.
                 self.leader = None;
                 self.paused.clear();
                 self.stray.clear();
@@ -646,7 +647,7 @@ impl World {
         }
     }
 
-    /// The node is gone; what it had submitted may still arrive, in any order, or never.
+    /// Crashes a node. Its submitted writes may still arrive, in any order, or never.
     fn crash(&mut self, leader: Leader) {
         self.counts.crashes += 1;
         let round = leader.term.round();
@@ -658,13 +659,13 @@ impl World {
     }
 }
 
-/// Mistakes of whoever uses the store.
+/// Mutants of the store's caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RigMutant {
-    /// Commits are confirmed without a look at the claims.
-    AnswerBeforeLook,
+    /// Commits are confirmed without a claim check.
+    AnswerBeforeClaimCheck,
     /// Quarantined space is used although its owner may still write.
-    QuarantineEndsUnproven,
+    QuarantineEndsUnfenced,
 }
 
 fn run(seed: u64, steps: u32, mutant: Option<RigMutant>, total: &mut Counts) {
@@ -718,9 +719,10 @@ fn first_commit(leader: &mut Leader, disk: &mut Disk, rng: &mut Rng) -> CommitNo
     }
 }
 
-/// A transfer may garble what is sound on the disk. What is garbled every time is a torn root.
+/// A read may corrupt a block that is valid on the disk. A block that is always invalid is a torn
+/// root.
 #[test]
-fn the_newest_root_is_found_though_it_is_read_wrongly_at_first() {
+fn newest_root_is_found_despite_transient_read_corruption() {
     let mut world = World::new(8);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
@@ -736,7 +738,7 @@ fn the_newest_root_is_found_though_it_is_read_wrongly_at_first() {
 }
 
 #[test]
-fn any_number_of_rounds_may_come_to_nothing() {
+fn takeover_succeeds_after_any_number_of_failed_rounds() {
     let mut world = World::new(5);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
@@ -749,16 +751,16 @@ fn any_number_of_rounds_may_come_to_nothing() {
         assert_eq!(taken.is_ok(), round <= 32, "round {round}");
         (0..3).for_each(|_| leader.turn(disk, rng));
     }
-    // Round 40 had no reserve of its own: it may have written any that was proven to be over. The
-    // leader of round 29 would share our pair of the ring, the first one has the root.
+    // Round 40 had no reserve of its own, so it may have written that of any fenced round. Round 29
+    // shares our pair of the ring, and round 1 wrote the root.
     let term = Term::new(61, 0);
     for (acting, expected) in
         [(&[40][..], Err(TakeoverError::Round)), (&[1, 7, 13], Ok(())), (&[], Ok(()))]
     {
         let mut disk = Disk { blocks: disk.blocks.clone(), ..Disk::default() };
         let mut leader = loaded(61, &mut disk, rng);
-        let gone = Gone::all_but(acting.iter().copied());
-        assert_eq!(leader.store.take_over(term, &gone), expected, "{acting:?}");
+        let fenced = Gone::all_but(acting.iter().copied());
+        assert_eq!(leader.store.take_over(term, &fenced), expected, "{acting:?}");
         if expected.is_ok() {
             let commit = first_commit(&mut leader, &mut disk, rng);
             let root = newest_root(&disk);
@@ -781,10 +783,10 @@ fn reserved(leader: &Leader) -> u64 {
     leader.store.root().unwrap().reserve().iter().map(Extent::len).sum()
 }
 
-/// Leaders die one after the other, and take the reserves of all with them. When it is known that
-/// they are gone, the last one needs no room for a request to get that space.
+/// Leaders crash in succession until their quarantined reserves use up all space. Once they are
+/// known to be fenced, the last leader recovers that space without running a request.
 #[test]
-fn what_leaders_leave_behind_who_are_gone_fills_the_reserve() {
+fn quarantine_of_fenced_leaders_refills_reserve() {
     let mut world = World::new(6);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut round = 0;
@@ -811,10 +813,10 @@ fn what_leaders_leave_behind_who_are_gone_fills_the_reserve() {
     census(disk, newest_root(disk).fields());
 }
 
-/// Nodes that come and go within a commit leave more single blocks behind than a root can name,
-/// and what lies between them stays.
+/// Nodes that are created and deleted within a commit leave more single blocks than a root can
+/// name, with live nodes between them.
 #[test]
-fn what_comes_and_goes_within_a_commit_is_put_away() {
+fn nodes_freed_within_commit_are_spilled() {
     let mut world = World::new(8);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut leader = loaded(1, disk, rng);
@@ -859,7 +861,7 @@ fn what_comes_and_goes_within_a_commit_is_put_away() {
     census(disk, newest_root(disk).fields());
 }
 
-/// Goes on until the root of the next commit is to be written: that write, which is kept.
+/// Runs until the root of the next commit is submitted. Returns that write without executing it.
 fn root_write(leader: &mut Leader, disk: &mut Disk, rng: &mut Rng) -> (BlockNo, Block) {
     leader.store.commit();
     loop {
@@ -878,7 +880,7 @@ fn root_write(leader: &mut Leader, disk: &mut Disk, rng: &mut Rng) -> (BlockNo, 
 }
 
 #[test]
-fn a_root_that_lands_turns_of_the_ring_later_destroys_nothing() {
+fn root_write_delayed_by_ring_turns_destroys_nothing() {
     let mut world = World::new(6);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
@@ -886,12 +888,13 @@ fn a_root_that_lands_turns_of_the_ring_later_destroys_nothing() {
     let commit = first_commit(&mut first, disk, rng);
     first.store.confirm(commit);
     let (blkno, late) = root_write(&mut first, disk, rng);
-    // It is stopped for as long as all of these need. One of them can't read a voter's block.
+    // The first leader stays paused during all these rounds. One of them cannot read a quorum
+    // block.
     for round in 2..=98 {
         let term = Term::new(round, 0);
-        let gone = if round == 65 { Gone::NOBODY } else { Gone::all_but([1]) };
+        let fenced = if round == 65 { Gone::NOBODY } else { Gone::all_but([1]) };
         let mut leader = loaded(round, disk, rng);
-        leader.store.take_over(term, &gone).unwrap();
+        leader.store.take_over(term, &fenced).unwrap();
         let mut commits = 0;
         while commits < 2 {
             leader.turn(disk, rng);
@@ -915,7 +918,7 @@ fn a_root_that_lands_turns_of_the_ring_later_destroys_nothing() {
 }
 
 #[test]
-fn what_is_found_is_the_shortest_that_will_do_or_the_longest() {
+fn allocator_finds_best_fit_or_longest_extent() {
     let mut world = World::new(7);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut leader = loaded(1, disk, rng);
@@ -948,8 +951,8 @@ fn what_is_found_is_the_shortest_that_will_do_or_the_longest() {
     assert!(shorter > 20 && longer > 20, "{shorter} {longer}");
 }
 
-/// The seeds above would notice if the store, or who uses it, made one of these mistakes. The
-/// search begins shortly before a seed known to show it.
+/// Asserts that the random test catches a mutant of the store or of its caller. The search begins
+/// shortly before a seed that is known to catch it.
 fn caught(name: &str, core: Option<Mutant>, rig: Option<RigMutant>, from: u64) {
     for seed in from..from + 60 {
         let outcome = std::panic::catch_unwind(|| {
@@ -962,40 +965,40 @@ fn caught(name: &str, core: Option<Mutant>, rig: Option<RigMutant>, from: u64) {
             return;
         }
     }
-    panic!("{name} was not noticed");
+    panic!("{name} was not caught");
 }
 
 #[test]
-fn shared_roots_are_noticed() {
+fn shared_roots_caught() {
     caught("shared roots", Some(Mutant::SharedRoots), None, 18);
 }
 
 #[test]
-fn a_root_before_its_blocks_is_noticed() {
+fn root_before_flush_caught() {
     caught("root before flush", Some(Mutant::RootBeforeFlush), None, 7);
 }
 
 #[test]
-fn a_first_commit_outside_its_reserve_is_noticed() {
+fn takeover_outside_reserve_caught() {
     caught("takeover outside its reserve", Some(Mutant::TakeoverOutsideReserve), None, 0);
 }
 
 #[test]
-fn a_reserve_used_without_proof_is_noticed() {
+fn unquarantined_reserve_caught() {
     caught("reserve not quarantined", Some(Mutant::ReserveNotQuarantined), None, 0);
 }
 
 #[test]
-fn a_commit_without_a_reserve_is_noticed() {
+fn missing_commit_reserve_caught() {
     caught("no commit reserve", Some(Mutant::NoCommitReserve), None, 0);
 }
 
 #[test]
-fn an_answer_before_the_look_is_noticed() {
-    caught("answer before the look", None, Some(RigMutant::AnswerBeforeLook), 0);
+fn answer_before_claim_check_caught() {
+    caught("answer before the claim check", None, Some(RigMutant::AnswerBeforeClaimCheck), 0);
 }
 
 #[test]
-fn a_quarantine_that_ends_unproven_is_noticed() {
-    caught("quarantine ends unproven", None, Some(RigMutant::QuarantineEndsUnproven), 0);
+fn quarantine_ending_unfenced_caught() {
+    caught("quarantine ends unfenced", None, Some(RigMutant::QuarantineEndsUnfenced), 0);
 }

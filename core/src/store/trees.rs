@@ -1,11 +1,9 @@
-//! Everything that a root leads to, as the open commit has it.
+//! The trees and counters that a root references, as of the open commit.
 //!
 //! # Invariants
 //!
-//! * What stands here is either as the durable root says or as the open commit has changed it;
-//!   entering it into a root and opening that root gives the same again.
-//!
-//! What this module deliberately doesn't know: when a root is written.
+//! * Each field has the value of the durable root, or the value that the open commit gave it.
+//!   Storing `Trees` in a root and opening that root yields an equal value.
 
 use crate::alloc::FreeSpace;
 use crate::btree::{Tree, TreeKind};
@@ -13,35 +11,35 @@ use crate::error::Corruption;
 use crate::format::root::{LEVELS, RootBlock};
 use crate::format::{BlockNo, ClientId, Ino, RunId, Seq};
 
-/// Kind of the nodes of the manifest.
+/// Node kind of the manifest.
 pub const MANIFEST: TreeKind = TreeKind(3);
-/// Kind of the nodes of the tree of clients.
+/// Node kind of the client tree.
 pub const CLIENTS: TreeKind = TreeKind(4);
-/// Kind of the nodes of the tree of loans.
+/// Node kind of the loan tree.
 pub const LOANS: TreeKind = TreeKind(5);
-/// Kind of the nodes of the tree of open transactions.
+/// Node kind of the tree of open transactions.
 pub const OPEN_SEQS: TreeKind = TreeKind(6);
-/// Kind of the nodes of the tree of freed extents.
+/// Node kind of the tree of freed lists.
 pub const FREED: TreeKind = TreeKind(7);
-/// Kind of the nodes of the tree of quarantined extents.
+/// Node kind of the quarantine tree.
 pub const QUARANTINE: TreeKind = TreeKind(8);
 
-/// The trees, and the numbers that count up.
+/// The trees and the monotonic counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trees {
     /// Free space.
     pub free: FreeSpace,
-    /// Which runs there are.
+    /// The runs.
     pub manifest: Tree,
     /// Mounted clients.
     pub clients: Tree,
-    /// What is lent to them.
+    /// Their loans.
     pub loans: Tree,
     /// Their open transactions.
     pub open_seqs: Tree,
     /// Extents that were freed.
     pub freed: Tree,
-    /// Extents that somebody may still write.
+    /// Extents that an unfenced client or leader may still write.
     pub quarantine: Tree,
     /// The next new client's number.
     pub next_client: ClientId,
@@ -60,7 +58,7 @@ pub struct Trees {
 }
 
 impl Trees {
-    /// Those of a volume in which nothing is, of this many blocks.
+    /// The trees of an empty volume of `volume_blocks`.
     #[must_use]
     pub fn empty(volume_blocks: u64) -> Trees {
         Trees {
@@ -81,7 +79,7 @@ impl Trees {
         }
     }
 
-    /// Those that a verified root leads to.
+    /// Opens the trees that a verified root references.
     pub fn open(root: &RootBlock, volume_blocks: u64) -> Result<Trees, Corruption> {
         Ok(Trees {
             free: FreeSpace::open(root, volume_blocks)?,
@@ -101,7 +99,7 @@ impl Trees {
         })
     }
 
-    /// Enters them into a root.
+    /// Stores the tree roots and counters in `root`.
     pub fn store(&self, root: &mut RootBlock) {
         self.free.store(root);
         root.manifest = self.manifest.root();

@@ -1,12 +1,11 @@
-//! What people call the mounts, for reports: each tells it once it is welcomed, and every minute.
+//! Client information for reports: host name, mount point and clock. A client sends it after it is
+//! welcomed, and then every minute.
 //!
 //! # Invariants
 //!
-//! * Nothing is decided by it, and nothing waits for it.
-//! * There is room for a card of each client with a record. One that has left gives its place up
-//!   when that is needed.
-//!
-//! What this module deliberately doesn't know: what the texts mean.
+//! * No decision depends on this information, and nothing waits for it.
+//! * The table has an entry for each client with a record. The entry of a departed client is reused
+//!   when needed.
 
 use super::members::Members;
 use crate::arena::{Arena, ArenaFull};
@@ -18,32 +17,32 @@ use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::FromZeros;
 
-/// A card, and when it came; of nobody if its client is 0.
+/// A client's information and its time of arrival. Unused if the client id is 0.
 #[derive(Clone, Copy)]
-struct Kept {
+struct Entry {
     card: Card,
-    heard_at: Instant,
+    received_at: Instant,
 }
 
-/// The cards of this term.
-pub(in crate::server) struct Cards<'m>(&'m mut [Kept]);
+/// The client information received in this term.
+pub(in crate::server) struct Cards<'m>(&'m mut [Entry]);
 
 impl<'m> Cards<'m> {
     pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<Cards<'m>, ArenaFull> {
-        let none = Kept { card: Card::new_zeroed(), heard_at: Instant(0) };
+        let none = Entry { card: Card::new_zeroed(), received_at: Instant(0) };
         Ok(Cards(arena.slice(clients, |_| none)?))
     }
 
-    /// The term is over.
+    /// Clears the table at the end of a term.
     pub(in crate::server) fn reset(&mut self) {
-        self.0.iter_mut().for_each(|kept| kept.card.client = 0.into());
+        self.0.iter_mut().for_each(|entry| entry.card.client = 0.into());
     }
 
-    /// Keeps a client's card, in the place of its last one, or of somebody's who isn't there any
-    /// more.
+    /// Stores a client's information. Replaces its previous entry, or else that of a departed
+    /// client.
     pub(in crate::server) fn keep(
         &mut self,
         now: Instant,
@@ -51,25 +50,26 @@ impl<'m> Cards<'m> {
         card: &Card,
         members: &Members<'_>,
     ) {
-        let is_there = |kept: &Kept| {
-            members.all().iter().any(|member| member.client.0 == kept.card.client.get())
+        let is_in_use = |entry: &Entry| {
+            members.all().iter().any(|member| member.client.0 == entry.card.client.get())
         };
-        let own = self.0.iter().position(|kept| kept.card.client.get() == client.0);
-        let place = own.or_else(|| self.0.iter().position(|kept| !is_there(kept)));
+        let own = self.0.iter().position(|entry| entry.card.client.get() == client.0);
+        let place = own.or_else(|| self.0.iter().position(|entry| !is_in_use(entry)));
         if let Some(place) = place {
-            self.0[place] = Kept { card: Card { client: client.into(), ..*card }, heard_at: now };
+            self.0[place] =
+                Entry { card: Card { client: client.into(), ..*card }, received_at: now };
         }
     }
 
-    /// A client's card, with what its clock says now.
+    /// A client's information, with its clock advanced to `now`.
     fn find(&self, now: Instant, client: ClientId) -> Option<Card> {
-        let kept = self.0.iter().find(|kept| kept.card.client.get() == client.0)?;
-        Some(kept.card.after(now.since(kept.heard_at)))
+        let entry = self.0.iter().find(|entry| entry.card.client.get() == client.0)?;
+        Some(entry.card.after(now.since(entry.received_at)))
     }
 }
 
 impl Server<'_> {
-    /// Answers what people call the mounts, from this client on.
+    /// Answers with the information of the clients whose id is at least `from`.
     pub(in crate::server) fn report_cards(
         &mut self,
         now: Instant,
@@ -90,7 +90,7 @@ impl Server<'_> {
             }
             from = member.client.next();
         }
-        let list = CardList::new(&list).expect("of our own making");
+        let list = CardList::new(&list).expect("the server built this list");
         let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Cards(list)));
     }
 }

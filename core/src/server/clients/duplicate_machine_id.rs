@@ -1,12 +1,11 @@
-//! Machines of one name: copies of a virtual machine that were made with its id.
+//! Detection of hosts that share a machine-id, such as clones of a virtual machine.
 //!
 //! # Invariants
 //!
-//! * Who comes from another boot of a client's machine proves that client gone, unless it is still
-//!   heard a recovery window later. Then there are two machines: the client's record is left
-//!   without one, so that no boot proves anything of it, to this leader or a later one.
-//!
-//! What this module deliberately doesn't know: how a machine gets its name.
+//! * A client from another boot of the same machine-id proves that an earlier client is fenced,
+//!   unless the earlier client still responds one recovery window later. Then the two are different
+//!   hosts. The leader clears the machine in the earlier client's record, so that neither it nor a
+//!   later leader takes a reboot as fence confirmation for that client.
 
 use super::members::{Member, Standing};
 use crate::format::ClientId;
@@ -17,7 +16,8 @@ use crate::server::timers::Timer;
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// A client is on record: those of other boots of its machine should be gone.
+    /// Called when `client` has a record. Sets `rebooted_at` for the clients from other boots of
+    /// its machine, which should now be dead.
     pub(in crate::server) fn on_booted(&mut self, now: Instant, client: ClientId) {
         let Some(later) = self.office.members.find(client).map(|later| *later) else { return };
         for member in self.office.members.all_mut() {
@@ -27,7 +27,7 @@ impl Server<'_> {
         }
     }
 
-    /// Whether a client is heard although its machine has booted since.
+    /// Whether a client still responds although its machine has apparently rebooted.
     pub(in crate::server) fn has_namesake(&self, member: &Member) -> bool {
         let Some(rebooted_at) = member.rebooted_at else { return false };
         let session = self.sessions.find(member.client);
@@ -38,7 +38,7 @@ impl Server<'_> {
             && !is_active(Mutant::NamesakeProvesGone)
     }
 
-    /// It is durable that a client's machine has no name.
+    /// Called when the clearing of a client's machine-id is durable.
     pub(in crate::server) fn on_unnamed(&mut self, client: ClientId) {
         let Some(member) = self.office.members.find(client) else { return };
         let machine = core::mem::take(&mut member.machine);

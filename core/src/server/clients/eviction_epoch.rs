@@ -1,15 +1,15 @@
-//! The bulletin: how a mount that is evicted, and may be alive, learns that its journal is closed.
+//! The eviction epoch block, from which an evicted but live client learns that its journal is
+//! closed.
 //!
-//! A leader writes it and then reads the journal; a mount writes an entry and then reads it. So an
-//! entry that the replay has missed is never said to be durable.
+//! The leader writes the block and then reads the journal. A client writes a journal entry and then
+//! reads the block. An entry that the replay missed is therefore never reported as durable.
 //!
 //! # Invariants
 //!
-//! * A client's journal is read after a bulletin was written that was submitted in this term, when
-//!   the client wasn't served any more.
-//! * No two bulletins are the same. So one that lands late can't bring back what a mount goes by.
-//!
-//! What this module deliberately doesn't know: what mounts do about it.
+//! * A client's journal is read only after the completion of an epoch write that was submitted in
+//!   this term, after the leader stopped serving the client (`is_epoch_written`).
+//! * No two epoch blocks have the same contents, so a late write cannot restore the value that a
+//!   client compares against.
 
 use super::members::{Member, Standing};
 use crate::arena::{Arena, ArenaFull};
@@ -22,23 +22,23 @@ use crate::server::Server;
 use outrider_hal::{BlockOp, Completion, Instant};
 use zerocopy::FromBytes;
 
-/// The server's bulletins.
-pub(in crate::server) struct Bulletins<'m> {
-    /// None while the device has it.
+/// The writer of the eviction epoch block.
+pub(in crate::server) struct EpochWriter<'m> {
+    /// The buffer; `None` while a write is in flight.
     block: Option<&'m mut Block>,
-    /// How many were submitted, and for whom the last one.
+    /// The number of writes submitted. The last one was for `client`.
     count: u64,
     client: ClientId,
 }
 
-impl<'m> Bulletins<'m> {
-    pub(in crate::server) fn carve(arena: &mut Arena<'m>) -> Result<Bulletins<'m>, ArenaFull> {
-        Ok(Bulletins { block: arena.one(Block::ZERO)?, count: 0, client: ClientId(0) })
+impl<'m> EpochWriter<'m> {
+    pub(in crate::server) fn carve(arena: &mut Arena<'m>) -> Result<EpochWriter<'m>, ArenaFull> {
+        Ok(EpochWriter { block: arena.one(Block::ZERO)?, count: 0, client: ClientId(0) })
     }
 }
 
 impl Member {
-    /// Whether its eviction waits for a bulletin.
+    /// Whether the client's eviction waits for a write of the eviction epoch block.
     pub(in crate::server) fn awaits_bulletin(&self) -> bool {
         let awaits = self.standing == Standing::Evicting && self.has_journal && !self.is_announced;
         awaits && !is_active(Mutant::ReplayWithoutBulletin)
@@ -46,7 +46,7 @@ impl Member {
 }
 
 impl<'m> Server<'m> {
-    /// The next one to write.
+    /// Returns the next write of the eviction epoch block, if an eviction needs one.
     pub(in crate::server) fn poll_bulletin(&mut self, now: Instant) -> Option<BlockOp<'m>> {
         let term = self.serving()?;
         let mut members = self.office.members.all_mut().iter_mut();
@@ -55,15 +55,15 @@ impl<'m> Server<'m> {
         let bulletins = &mut self.bulletins;
         let block = bulletins.block.take()?;
         (bulletins.count, bulletins.client) = (bulletins.count + 1, member.client);
-        let (bulletin, _) = Bulletin::mut_from_prefix(&mut block.0).expect("a block is larger");
-        (bulletin.term, bulletin.client) = (term.into(), member.client.into());
+        let (epoch, _) = Bulletin::mut_from_prefix(&mut block.0).expect("fits in a block");
+        (epoch.term, epoch.client) = (term.into(), member.client.into());
         seal(block, &self.config.volume.volume(), Magic::Bulletin, BULLETIN_BLKNO, bulletins.count);
         Some(BlockOp::Write(BULLETIN_BLKNO, block))
     }
 
-    /// It is written, or can't be. No other term has begun meanwhile.
+    /// Handles the completion of that write. No other term can have begun meanwhile.
     pub(in crate::server) fn on_bulletin(&mut self, now: Instant, done: Completion<'m>) {
-        let BlockOp::Write(_, block) = done.op else { unreachable!("it is only written") };
+        let BlockOp::Write(_, block) = done.op else { unreachable!("the block is only written") };
         self.bulletins.block = Some(block);
         let client = self.bulletins.client;
         if done.result.is_err() {

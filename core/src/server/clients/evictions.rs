@@ -1,35 +1,31 @@
-//! Eviction: what becomes of a client that is not heard any more, and of what it has.
+//! Eviction of unresponsive clients, and the release of their locks and space.
 //!
 //! ```text
-//!             not heard for a recovery window,           idle: Work::Evict
-//!             or broke the protocol                      marked, replayed, quarantined, durable
+//!             unresponsive for a recovery window,        idle: Work::Evict
+//!             or protocol violation                      marked, replayed, quarantined, durable
 //!   Mounted ------------------------------> Evicting -------------------------> Evicted
 //!                                            ^                                    |
-//!                a later term reads the mark |          farewell: it was there    v
-//!                                            +---- all the time, and has stopped: gone
-//!                                                  or its machine has booted again,
-//!                                                  or it was fenced
+//!                a later term reads the mark |                                    v
+//!                                            +----                             removed, after its
+//!                                                   farewell, a reboot of its host, or a fence
 //! ```
 //!
 //! # Invariants
 //!
-//! * Only a leader that listens and may act evicts, and only who it has not heard for a whole
-//!   recovery window of listening.
-//! * From the decision on the client is not served. Once the mark in its record is durable it never
-//!   will be again, by any leader; it comes back as a new client. Nothing of what it has is given
-//!   away before that.
-//! * That its locks on file ranges are not waited for any more is recorded too: a later leader does
-//!   not wait again.
-//! * Quarantined space waits for proof that the client writes no more: its own farewell, a client
-//!   that came later from another boot of the same machine, because a boot ends all I/O of those
-//!   before it, or what `fence` has from outside. Time is no proof. Its locks on file ranges wait
-//!   for the same proof, or for the lifetime of I/O; all others are free when the eviction is
-//!   durable.
-//! * That a machine has booted ends no client that is still heard, or not yet evicted: if two
-//!   machines by mistake have one name, both go on, and [prove nothing](super::duplicate_machine_id) of each
-//!   other.
-//!
-//! What this module deliberately doesn't know: why a client isn't heard.
+//! * A leader evicts only while it listens and may act, and only after a full recovery window of
+//!   listening (`listening_since`) without a message from the client.
+//! * The client is not served once the decision is made. When the mark in its record is durable, no
+//!   leader serves it again; it must return as a new client. None of its locks or loans are
+//!   reassigned before that.
+//! * The expiry of its retained locks on file ranges is also recorded, so a later leader does not
+//!   wait for them again.
+//! * Quarantined space is freed only after confirmation that the client no longer writes: its own
+//!   farewell, a later client from another boot of the same machine (a boot ends all earlier I/O),
+//!   or an external [fence](super::fence). Elapsed time is not a confirmation. Its locks on file
+//!   ranges are retained until the same confirmation, or for the I/O lifetime. All other locks are
+//!   released when the eviction is durable.
+//! * A reboot never removes a client that still responds or is not yet evicted. If two hosts [share
+//!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
 use super::members::{Member, Standing};
 use crate::format::ClientId;
@@ -43,11 +39,11 @@ use crate::server::timers::Timer;
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// The client is not served any more.
+    /// Stops serving the client.
     pub(in crate::server) fn begin_eviction(&mut self, client: ClientId) {
         if let Some(session) = self.sessions.find(client) {
             self.sessions.dismiss(session);
-            // What was to be said to it is said to nobody.
+            // Drops the refusals that were queued for it.
             self.send_refusals();
         }
         if let Some(member) = self.office.members.find(client)
@@ -60,12 +56,12 @@ impl Server<'_> {
         self.office.planner.on_evicted(dropped);
     }
 
-    /// When a client has not been heard for too long, unless it is heard until then.
+    /// The time at which the client is evicted, unless a message from it arrives first.
     pub(in crate::server) fn lost_at(&self, member: &Member) -> Option<Instant> {
         let listening = self.office.course.listening_since?;
         let session = self.sessions.find(member.client);
         let heard = session.and_then(|session| self.sessions.heard(session));
-        // Who was just recorded may have lost its connection before it could be welcomed.
+        // A newly recorded client may have lost its connection before it was welcomed.
         let since = match is_active(Mutant::EvictionWithoutWindow) {
             true => member.recorded_at,
             false => listening.max(member.recorded_at),
@@ -74,7 +70,8 @@ impl Server<'_> {
         Some(self.timers.after(heard, Timer::Silence))
     }
 
-    /// Begins the evictions that are due, and ends the waiting for writes that can't be coming.
+    /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
+    /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
         for at in 0..self.office.members.all().len() {
             let member = self.office.members.all()[at];
@@ -87,7 +84,7 @@ impl Server<'_> {
                 self.office.members.all_mut()[at].ghost_until = None;
             }
             let member = self.office.members.all()[at];
-            let is_gone = || {
+            let is_fenced = || {
                 let mut later = self.office.members.all().iter();
                 member.is_gone || later.any(|later| later.proves_gone(&member))
             };
@@ -95,7 +92,7 @@ impl Server<'_> {
                 Standing::Mounted if self.has_namesake(&member) => Work::Note(Note::Namesake),
                 Standing::Evicting if member.awaits_bulletin() => continue,
                 Standing::Evicting => Work::Evict(EvictState::default()),
-                Standing::Evicted if is_gone() => Work::Farewell,
+                Standing::Evicted if is_fenced() => Work::Farewell,
                 Standing::Evicted if member.ghost_until.is_none() && !member.is_ghost_over => {
                     Work::Note(Note::GhostOver)
                 }
@@ -108,7 +105,7 @@ impl Server<'_> {
             if !busy && member.retry_at <= now {
                 self.office.members.all_mut()[at].retry_at = Instant(0);
                 let leaves = matches!(work, Work::Farewell);
-                // If all slots are taken, there is a next time.
+                // If the table is full, a later step retries.
                 if self.office.table.begin(work, member.client).is_ok() && leaves {
                     self.office.members.all_mut()[at].standing = Standing::Leaving;
                 }
@@ -116,8 +113,8 @@ impl Server<'_> {
         }
     }
 
-    /// Whether one of those on record may soon be gone, so that there is a place for another: it
-    /// leaves, is or may be evicted, or is not connected.
+    /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
+    /// or disconnected.
     pub(in crate::server) fn is_place_coming(&self) -> bool {
         self.office.members.all().iter().any(|member| match member.standing {
             Standing::Leaving | Standing::Evicting | Standing::Evicted => true,
@@ -129,8 +126,8 @@ impl Server<'_> {
         })
     }
 
-    /// An eviction is durable: what the client held is others', but for what it may still write.
-    /// So many blocks are quarantined on its account.
+    /// Called when an eviction is durable. Releases the client's locks, except those under which it
+    /// may still write. `blocks` is the amount of its quarantined space.
     pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
         self.office.locks.server.evict(client);
         self.free_file_locks(client);
@@ -145,14 +142,14 @@ impl Server<'_> {
         }
     }
 
-    /// It is durable that nobody waits for what this evicted client may still write in place.
+    /// Called when the expiry of an evicted client's retained locks is durable.
     pub(in crate::server) fn on_ghost_over(&mut self, client: ClientId) {
         if let Some(member) = self.office.members.find(client) {
             member.is_ghost_over = true;
         }
     }
 
-    /// An eviction or a farewell could not be carried out.
+    /// Schedules the retry of a failed eviction or farewell.
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
         let retry_at = self.timers.after(now, Timer::Eviction);
         if let Some(member) = self.office.members.find(client) {
@@ -164,15 +161,15 @@ impl Server<'_> {
         }
     }
 
-    /// A farewell is durable: nothing of the client is left.
+    /// Called when a farewell is durable. Removes all state of the client.
     pub(in crate::server) fn on_left(&mut self, client: ClientId) {
-        let word = self.office.members.remove(client).and_then(|member| member.word);
+        let waiter = self.office.members.remove(client).and_then(|member| member.word);
         self.office.locks.server.release_ghost(client);
         self.office.locks.server.farewell(client);
         self.free_file_locks(client);
         self.events.push(ServerEvent::Left(client));
-        if let Some((session, ticket)) = word {
-            // An operator who doesn't wait any more need not be told.
+        if let Some((session, ticket)) = waiter {
+            // The operator may have disconnected.
             let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Fence));
         }
     }

@@ -1,6 +1,4 @@
-//! The clients that have a record, and how each stands.
-//!
-//! What this module deliberately doesn't know: why one is thought to be gone.
+//! The membership table: the clients that have a record, and the state of each.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
@@ -11,18 +9,18 @@ use crate::net::{SessionId, Ticket};
 use crate::server::compaction::remote::Helper;
 use outrider_hal::Instant;
 
-/// How a client stands.
+/// The membership state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Standing {
     /// Its record is not durable yet.
     Greeting,
     /// It is mounted.
     Mounted,
-    /// It has said farewell, and its record is still there.
+    /// It has sent its farewell, and its record still exists.
     Leaving,
-    /// It is being evicted, or was by an earlier leader that may not have come to the end.
+    /// It is being evicted, or an earlier leader began the eviction and may not have finished.
     Evicting,
-    /// It was evicted, and what it was lent is quarantined.
+    /// It is evicted, and its loans are quarantined.
     Evicted,
 }
 
@@ -31,72 +29,72 @@ pub(in crate::server) enum Standing {
 pub(in crate::server) struct Member {
     pub(in crate::server) client: ClientId,
     pub(in crate::server) nonce: [u8; 16],
-    /// Where it runs.
+    /// The machine that it runs on.
     pub(in crate::server) machine: Machine,
     pub(in crate::server) standing: Standing,
-    /// Its open transaction, as the open commit has it; 0: none.
+    /// Its open transaction as of the open commit; 0 if none.
     pub(in crate::server) seq: Seq,
-    /// When it was recorded, if that was in this term: it was heard then.
+    /// When its record was created, if in this term. Counts as a message from the client.
     pub(in crate::server) recorded_at: Instant,
-    /// What it has changed, and is not durable, bears this number or a later one.
+    /// Lower bound on the sequence numbers of its changes that are not yet durable.
     pub(in crate::server) floor: Seq,
-    /// It was recorded in this term, and has not said yet that it holds no locks.
+    /// Its record was created in this term, and it has not yet reported that it holds no locks.
     pub(in crate::server) is_new: bool,
-    /// It was asked so.
+    /// That report has been requested.
     pub(in crate::server) asked_held: bool,
-    /// It has still to say what its programs hold by flock(2) and fcntl(2).
+    /// It has not yet reported the flock(2) and fcntl(2) locks of its programs.
     pub(in crate::server) owes_file_locks: bool,
-    /// It has a journal that isn't replayed, as the open commit has it.
+    /// It has a journal that is not yet replayed, as of the open commit.
     pub(in crate::server) has_journal: bool,
-    /// A bulletin was written since it isn't served any more.
+    /// The eviction epoch block was written after the leader stopped serving it.
     pub(in crate::server) is_announced: bool,
     /// Its journal could not be read.
     pub(in crate::server) is_journal_unread: bool,
-    /// After that an operator has said that it is gone: what can't be read is lost.
+    /// An operator fenced it after that failure, so unreadable entries are discarded.
     pub(in crate::server) gives_up_journal: bool,
-    /// It was evicted, and all that followed is durable.
+    /// Its eviction is complete and durable.
     pub(in crate::server) evicted: bool,
-    /// It was evicted: what it may still write in place stays locked until then.
+    /// After eviction: the locks under which it may overwrite data are retained until this time.
     pub(in crate::server) ghost_until: Option<Instant>,
-    /// Nor is that waited for any more, which is on record.
+    /// Its record shows that the retained locks have expired.
     pub(in crate::server) is_ghost_over: bool,
-    /// Its eviction failed, and is tried again then.
+    /// The time at which a failed eviction is retried.
     pub(in crate::server) retry_at: Instant,
-    /// Blocks that are quarantined because of it.
+    /// Its quarantined blocks.
     pub(in crate::server) quarantined: u64,
-    /// Another boot of its machine was recorded then.
+    /// When a client from another boot of its machine was recorded.
     pub(in crate::server) rebooted_at: Option<Instant>,
-    /// Somebody has proved that it is gone, whatever it has submitted.
+    /// It is confirmed as fenced, including the I/O that it had submitted.
     pub(in crate::server) is_gone: bool,
-    /// It is not to be fenced before this; 0: whenever it can be.
+    /// The earliest time of the next fence attempt; 0 means at once.
     pub(in crate::server) fence_at: Instant,
-    /// Fences that failed in this term.
+    /// Failed fence attempts in this term.
     pub(in crate::server) fence_failures: u16,
-    /// An operator who waits until nothing of it is left.
+    /// The fence request to answer when the client is removed.
     pub(in crate::server) word: Option<(SessionId, Ticket)>,
-    /// What it merges for the server.
+    /// Its remote compactions.
     pub(in crate::server) helper: Helper,
-    /// Blocks for file data that it was lent and has not used, as the open commit has it.
+    /// Unused data blocks in its loans, as of the open commit.
     pub(in crate::server) lent: u64,
-    /// What is known of blocks that it was lent and doesn't need.
+    /// The state of the recall of its unused blocks.
     pub(in crate::server) spare: Spare,
 }
 
-/// What is known of blocks that a mount was lent and doesn't need.
+/// The state of the recall of a client's unused blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Spare {
-    /// It may have some.
+    /// It may have unused blocks.
     Unknown,
-    /// It was asked, and is waited for until then.
+    /// A recall was sent. Loans wait for the answer until this time.
     Asked(Instant),
-    /// It has some, which are waited for until then.
+    /// It is returning blocks. Loans wait for them until this time.
     Coming(Instant),
-    /// It has none, and is not asked again before then.
+    /// It has none, and gets no further recall before this time.
     None(Instant),
 }
 
 impl Spare {
-    /// Whether it is worth asking. One that has not answered is not asked again.
+    /// Whether a recall is worth sending. A client that has not answered gets no second one.
     pub(in crate::server) fn is_unknown(self, now: Instant) -> bool {
         match self {
             Spare::Unknown => true,
@@ -107,13 +105,13 @@ impl Spare {
 }
 
 impl Member {
-    /// Whether it is evicted, or being so.
+    /// Whether it is evicted or being evicted.
     pub(in crate::server) fn is_out(&self) -> bool {
         matches!(self.standing, Standing::Evicting | Standing::Evicted)
     }
 
-    /// Whether this one, which came later, proves that the other is gone: the machine of both has
-    /// booted in between.
+    /// Whether this later client proves that `other` is fenced, because their machine rebooted in
+    /// between.
     pub(in crate::server) fn proves_gone(&self, other: &Member) -> bool {
         let recorded = self.standing != Standing::Greeting;
         let rebooted = self.machine.has_rebooted(&other.machine);
@@ -121,7 +119,7 @@ impl Member {
         recorded && self.client > other.client && proven
     }
 
-    /// A client of this record.
+    /// A member with this identity and state.
     pub(in crate::server) fn new(
         client: ClientId,
         nonce: [u8; 16],
@@ -171,8 +169,8 @@ impl<'m> Members<'m> {
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<Members<'m>, ArenaFull> {
-        let nobody = Member::new(ClientId(0), [0; 16], Machine::default(), Standing::Greeting);
-        Ok(Members { members: arena.slice(clients, |_| nobody)?, len: 0 })
+        let unused = Member::new(ClientId(0), [0; 16], Machine::default(), Standing::Greeting);
+        Ok(Members { members: arena.slice(clients, |_| unused)?, len: 0 })
     }
 
     pub(in crate::server) fn all(&self) -> &[Member] {
@@ -187,21 +185,20 @@ impl<'m> Members<'m> {
         self.members[..self.len].iter_mut().find(|member| member.client == client)
     }
 
-    /// A client's open transaction; 0: none.
+    /// A client's open transaction; 0 if none.
     pub(in crate::server) fn open_seq(&mut self, client: ClientId) -> Seq {
         self.find(client).map_or(Seq(0), |member| member.seq)
     }
 
-    /// A client's transaction is open no more.
+    /// Marks a client's transaction as closed.
     pub(in crate::server) fn close(&mut self, client: ClientId) {
         if let Some(member) = self.find(client) {
             member.seq = Seq(0);
         }
     }
 
-    /// The last number such that no change that is still to become durable bears it, or an earlier
-    /// one, as the open commit has it. The next transaction to be opened will have number
-    /// `seq_next`.
+    /// The highest sequence number such that all changes up to it are durable, as of the open
+    /// commit. `seq_next` is the number of the next transaction to be opened.
     pub(in crate::server) fn stable(&self, seq_next: Seq) -> Seq {
         let open = self.all().iter().filter(|member| member.seq != Seq(0));
         let first = open.map(|member| member.floor).min().unwrap_or(seq_next).min(seq_next);

@@ -1,12 +1,10 @@
-//! When journals are [replayed](crate::server::request::replay), and what people hear of it.
+//! Scheduling of journal [replay](crate::server::request::replay), and its events.
 //!
 //! # Invariants
 //!
-//! * Evictions and farewells take nothing from a client that has a journal.
-//! * A journal that can't be read keeps its client's locks for as long as that takes. Only an
-//!   operator gives it up, by a word that comes after the failure.
-//!
-//! What this module deliberately doesn't know: what is in a journal.
+//! * An eviction or a farewell releases nothing of a client while `has_journal` is set.
+//! * While a journal is unreadable, its client's locks stay held. Only an operator's fence request,
+//!   sent after the failure, discards the journal.
 
 use crate::error::{Error, Stop};
 use crate::mutant::{Mutant, is_active};
@@ -18,7 +16,7 @@ use crate::server::request::{Context, Halt, Progress};
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// Does the next part of the replay that this request has to make first, if there is one.
+    /// Runs the next step of the replay that must precede this request. `None` if none is needed.
     pub(in crate::server) fn replay(
         &mut self,
         now: Instant,
@@ -40,7 +38,7 @@ impl Server<'_> {
                 self.counters.replayed += 1;
                 self.events.push(ServerEvent::Replayed(*client, count));
             }
-            Ok(Replayed::All { is_whole: false }) => {
+            Ok(Replayed::All { is_complete: false }) => {
                 self.counters.journals_damaged += 1;
                 self.events.push(ServerEvent::JournalDamaged(*client));
             }
@@ -48,7 +46,7 @@ impl Server<'_> {
                 member.is_journal_unread = true;
                 self.events.push(ServerEvent::JournalUnread(*client, blkno));
             }
-            Ok(Replayed::Nothing | Replayed::All { is_whole: true }) | Err(_) => {}
+            Ok(Replayed::Nothing | Replayed::All { is_complete: true }) | Err(_) => {}
         }
         Some(stepped.map(|_| Progress::More))
     }

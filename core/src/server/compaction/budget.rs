@@ -1,9 +1,4 @@
-//! The room that the next compaction has: how large it may be, and where its outputs go.
-//!
-//! # Invariants
-//!
-//! * The compaction reserve is never lent to a client, which could stall while it holds it.
-//! * A compaction is chosen so that its outputs fit into the long extents that it may take.
+//! The space budget of the next compaction: its maximum size, and the placement of its outputs.
 
 use crate::error::Stop;
 use crate::format::run::SEGMENT_BLOCKS;
@@ -15,14 +10,14 @@ use crate::store::reserves::{
     LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, data_floor, lend_floor, long_floor,
 };
 
-/// With this many free blocks in fragments, and few in long extents, a volume is fragmented.
+/// A volume is fragmented if it has this many free blocks in fragments, and few in long extents.
 const FRAGMENT_BLOCKS_MIN: u64 = 4 * SEGMENT_BLOCKS;
 /// Inputs of a compaction into fragments. The rest of a manifest change is left for the outputs.
 const FRAGMENT_INPUTS_MAX: usize = 10;
 /// Outputs of the length of the longest extent that a compaction can count on.
 const OUTPUTS_MIN: u64 = 10;
 
-/// Where the outputs of a compaction go.
+/// The placement policy for the outputs of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) struct Placement {
     /// Blocks that must stay free.
@@ -42,7 +37,7 @@ impl Default for Placement {
 pub(super) struct Room {
     volume_blocks: u64,
     free: u64,
-    /// Free blocks in long extents, counted as far as that matters.
+    /// Free blocks in long extents, counted up to the amount that affects the budget.
     long: u64,
     longest: u64,
 }

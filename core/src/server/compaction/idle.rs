@@ -1,83 +1,79 @@
-//! When the volume is swept: merged although no level has too many runs, to let go of what was
-//! deleted.
+//! Idle compaction: drops tombstones and deleted items although no level has too many runs.
 //!
 //! ```text
-//!              quiet for FIRST         nothing worth it          nothing worth it
+//!              idle for FIRST          nothing to pick           nothing to pick
 //!   Waiting -------------------> 4 -----------------------> 8 ---- ... ----------> 64 --> Over
-//!      ^                             a sweep: once more
+//!      ^                             a compaction: repeat
 //!      +--- runs are recorded, or a term begins, at any time ---
 //! ```
 //!
 //! # Invariants
 //!
-//! * A volume is swept only after it was quiet: no transaction brought runs for as many seconds as
-//!   the *patience* with which a sweep is then chosen, see [`choose`](crate::lsm::picker). So who
-//!   writes all the time is never swept for, and who writes now and then only for what costs little
-//!   beside what was deleted.
-//! * It comes to rest: with each patience sweeps follow each other until there is none, which they
-//!   do, because each takes items down; one that fails counts as none. After the last nothing is
-//!   looked at until runs are recorded again.
-//! * One sweep at a time, when nothing else is merged.
-//!
-//! What this module deliberately doesn't know: what a sweep is worth, and who makes it.
+//! * An idle compaction is picked with a given `effort` (items rewritten per tombstone, see the
+//!   [picker](crate::lsm::picker)) only after no transaction has added runs for `effort` seconds. A
+//!   continuous writer therefore causes none, and an occasional writer causes only those that are
+//!   cheap relative to the deleted data.
+//! * The process terminates. At each effort, compactions repeat until the picker finds none, which
+//!   happens because each moves items down; a failure counts as none. After `LAST`, the picker does
+//!   not run until runs are recorded again.
+//! * At most one idle compaction runs at a time, and it starts only while no other compaction runs.
 
 use crate::server::timers::MERGE_LOOK;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// The first patience.
+/// The initial effort.
 const FIRST: u64 = 4;
-/// The last.
+/// The highest effort.
 const LAST: u64 = 64;
 
-/// See the module.
+/// The schedule of idle compactions. See the module.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::server) struct Sweeps {
-    /// Since when nothing was recorded, as far as this term knows.
+    /// When runs were last recorded, or else when this term began.
     quiet_since: Option<Instant>,
-    patience: u64,
-    /// When to look next. None: not before something is recorded.
+    effort: u64,
+    /// When the picker runs next. `None`: not until runs are recorded.
     at: Option<Instant>,
 }
 
 impl Sweeps {
     /// At the beginning of a term.
-    pub(in crate::server) const NEW: Sweeps =
-        Sweeps { quiet_since: None, patience: FIRST, at: None };
+    pub(in crate::server) const NEW: Sweeps = Sweeps { quiet_since: None, effort: FIRST, at: None };
 
-    /// A transaction has brought runs.
+    /// Called when a transaction has added runs.
     pub(in crate::server) fn on_recorded(&mut self, now: Instant) {
-        (self.quiet_since, self.patience) = (Some(now), FIRST);
-        self.look_after(now);
+        (self.quiet_since, self.effort) = (Some(now), FIRST);
+        self.schedule(now);
     }
 
-    fn look_after(&mut self, since: Instant) {
-        let quiet = Duration::from_secs(self.patience);
-        self.at = (self.patience <= LAST).then_some(since.plus(quiet));
+    fn schedule(&mut self, since: Instant) {
+        let quiet = Duration::from_secs(self.effort);
+        self.at = (self.effort <= LAST).then_some(since.plus(quiet));
     }
 
-    /// With how much patience to look for a sweep now, if at all.
+    /// The effort with which the picker should run now, if it is due.
     pub(in crate::server) fn due(&mut self, now: Instant) -> Option<u64> {
         if self.quiet_since.is_none() {
             self.on_recorded(now);
         }
-        self.at.is_some_and(|at| at <= now).then_some(self.patience)
+        self.at.is_some_and(|at| at <= now).then_some(self.effort)
     }
 
-    /// Nobody can be asked now.
+    /// Postpones the picker because no executor is available.
     pub(in crate::server) fn put_off(&mut self, now: Instant) {
         self.at = self.at.map(|at| at.max(now.plus(MERGE_LOOK)));
     }
 
-    /// There was nothing with this patience, or it failed.
+    /// Called when the picker found nothing at this effort, or the compaction failed.
     pub(in crate::server) fn on_nothing(&mut self) {
-        self.patience = self.patience.saturating_mul(2);
+        self.effort = self.effort.saturating_mul(2);
         if let Some(since) = self.quiet_since {
-            self.look_after(since);
+            self.schedule(since);
         }
     }
 
-    /// When to look.
+    /// When the picker runs next.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
         self.at
     }
@@ -92,37 +88,37 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_volume_is_looked_over_less_and_less_and_then_not_at_all() {
-        let mut sweeps = Sweeps::NEW;
-        assert_eq!(sweeps.due(second(10)), None);
-        for (quiet, patience) in [(4, 4), (8, 8), (16, 16), (32, 32), (64, 64)] {
-            assert_eq!(sweeps.poll_timeout(), Some(second(10 + quiet)));
-            assert_eq!(sweeps.due(second(9 + quiet)), None);
-            assert_eq!(sweeps.due(second(10 + quiet)), Some(patience));
-            // As long as there are any, it stays at that.
-            assert_eq!(sweeps.due(second(11 + quiet)), Some(patience));
-            sweeps.on_nothing();
+    fn idle_compaction_backs_off_then_stops() {
+        let mut idle = Sweeps::NEW;
+        assert_eq!(idle.due(second(10)), None);
+        for (quiet, effort) in [(4, 4), (8, 8), (16, 16), (32, 32), (64, 64)] {
+            assert_eq!(idle.poll_timeout(), Some(second(10 + quiet)));
+            assert_eq!(idle.due(second(9 + quiet)), None);
+            assert_eq!(idle.due(second(10 + quiet)), Some(effort));
+            // The effort stays the same while the picker finds work.
+            assert_eq!(idle.due(second(11 + quiet)), Some(effort));
+            idle.on_nothing();
         }
-        assert_eq!((sweeps.due(second(10_000)), sweeps.poll_timeout()), (None, None));
-        sweeps.on_recorded(second(20_000));
-        assert_eq!(sweeps.due(second(20_003)), None);
-        assert_eq!(sweeps.due(second(20_004)), Some(4));
+        assert_eq!((idle.due(second(10_000)), idle.poll_timeout()), (None, None));
+        idle.on_recorded(second(20_000));
+        assert_eq!(idle.due(second(20_003)), None);
+        assert_eq!(idle.due(second(20_004)), Some(4));
     }
 
     #[test]
-    fn who_writes_all_the_time_is_not_swept_for() {
-        let mut sweeps = Sweeps::NEW;
+    fn continuous_writes_prevent_idle_compaction() {
+        let mut idle = Sweeps::NEW;
         for at in (0..1000).step_by(3) {
-            assert_eq!(sweeps.due(second(at)), None);
-            sweeps.on_recorded(second(at));
+            assert_eq!(idle.due(second(at)), None);
+            idle.on_recorded(second(at));
         }
     }
 
     #[test]
-    fn what_can_t_be_made_now_is_looked_for_again() {
-        let mut sweeps = Sweeps::NEW;
-        sweeps.on_recorded(second(0));
-        sweeps.put_off(second(4));
-        assert_eq!((sweeps.due(second(4)), sweeps.due(second(5))), (None, Some(4)));
+    fn postponed_idle_compaction_is_retried() {
+        let mut idle = Sweeps::NEW;
+        idle.on_recorded(second(0));
+        idle.put_off(second(4));
+        assert_eq!((idle.due(second(4)), idle.due(second(5))), (None, Some(4)));
     }
 }

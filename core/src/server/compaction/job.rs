@@ -1,15 +1,13 @@
-//! A compaction that a client was asked for, until something has come of it.
+//! A remote compaction job, from the request until its result.
 //!
 //! # Invariants
 //!
-//! * Results are judged, not believed: outputs have the numbers and stand at the start of the
-//!   extents that were lent, in the order and between the ends of the inputs, in their levels, and
-//!   have no more items. What is in them can't be judged.
-//! * Nothing waits for a client for ever: one that isn't connected loses what it was asked for
-//!   after [`HELPER_DOWN`], any after [`HELPER_LATE`]; and transactions wait for no compaction that
-//!   takes longer than [`MERGE_HOLD`].
-//!
-//! What this module deliberately doesn't know: who the client is.
+//! * Results are validated. Each output has a granted run id and starts at the granted extent.
+//!   Outputs are in key order, within the key range of the inputs and in the right levels, and have
+//!   no more items than the inputs. Their contents cannot be validated.
+//! * Every wait for a client is bounded. A job is abandoned after [`HELPER_DOWN`] without a
+//!   connection, or [`HELPER_LATE`] in any case. Transactions do not wait for a job that takes
+//!   longer than [`MERGE_HOLD`].
 
 use crate::error::Corruption;
 use crate::format::extent::Extent;
@@ -22,19 +20,19 @@ use crate::server::timers::{HELPER_DOWN, HELPER_LATE, MERGE_HOLD};
 use heapless::Vec;
 use outrider_hal::Instant;
 
-/// What a client was asked for.
+/// A compaction that was requested from a client.
 pub(in crate::server) struct Job {
     pub(in crate::server) client: ClientId,
     pub(in crate::server) id: u64,
-    /// None: the entry is free.
+    /// The picked runs; `None` if the entry is free.
     pub(in crate::server) choice: Option<Choice>,
     pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
     pub(in crate::server) asked_at: Instant,
-    /// Since when the client isn't connected.
+    /// When the client disconnected.
     pub(in crate::server) down_since: Option<Instant>,
-    /// It takes longer than anybody is to wait for it.
+    /// The job has taken too long for transactions to wait for it.
     pub(in crate::server) is_slow: bool,
-    /// The client couldn't read or write something: the server is to try it.
+    /// The client failed to read or write a block, so the server retries the job locally.
     pub(in crate::server) is_doubted: bool,
 }
 
@@ -50,7 +48,7 @@ impl Job {
         is_doubted: false,
     };
 
-    /// When it is given to another.
+    /// When the job is abandoned.
     pub(in crate::server) fn lost_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
         let down = self.down_since.map(|since| since.plus(HELPER_DOWN));
@@ -58,13 +56,13 @@ impl Job {
         Some(down.map_or(late, |down| down.min(late)))
     }
 
-    /// When it has taken so long that nobody waits for it any more.
+    /// When transactions stop waiting for the job.
     pub(in crate::server) fn slow_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
         (!self.is_slow).then_some(self.asked_at.plus(MERGE_HOLD))
     }
 
-    /// What the runs that a client says it has made are to be in the manifest, if they can be.
+    /// Validates a client's result, and returns the output runs for the manifest.
     pub(in crate::server) fn judge(
         &self,
         result: &Compacted<'_>,
@@ -82,10 +80,10 @@ impl Job {
             let run = Run::parse(&key, entry, volume_blocks)?;
             let lent = self.grants.iter().find(|(id, _)| *id == run.id());
             let extent = run.entry.extent();
-            let stands = lent.is_some_and(|(_, lent)| {
+            let is_granted = lent.is_some_and(|(_, lent)| {
                 lent.start() == extent.start() && lent.len() >= extent.len()
             });
-            if !stands || outputs.iter().any(|other| other.id() == run.id()) {
+            if !is_granted || outputs.iter().any(|other| other.id() == run.id()) {
                 return Err(Corruption::Bounds);
             }
             outputs.push(run).map_err(|_| Corruption::Bounds)?;
@@ -102,5 +100,5 @@ impl Job {
     }
 }
 
-/// Runs that were made.
+/// The output runs of a compaction.
 pub(in crate::server) type Outputs = Vec<Run, OUTPUTS_MAX>;

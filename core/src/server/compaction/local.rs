@@ -1,35 +1,33 @@
-//! Merging by the server itself: what no client can do for it.
+//! Local compaction: the server compacts runs itself when no client can.
 //!
 //! ```text
-//!            a choice           enough, durable         all out             made        durable
-//!   Resting ---------> Taking <-----------------> Merging ----> Changing --------> Ending ----+
-//!      ^ ^                |     more space wanted     |             |                         |
-//!      | |                v     no space, an error    v             |                         |
-//!      | +------------ Giving <-----------------------+-------------+                         |
-//!      |     durable                                                                          |
-//!      +--------------------------------------------------------------------------------------+
+//!             picked             enough, durable        all written          applied     durable
+//!   Idle ---------> Allocating <-----------------> Merging ----> Installing ------> Ending ----+
+//!    ^ ^                |       needs more space      |             |                          |
+//!    | |                v       no space, an error    v             |                          |
+//!    | +------------ Freeing <------------------------+-------------+                          |
+//!    |     durable                                                                             |
+//!    +-----------------------------------------------------------------------------------------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * At most one merge of the server's own is under way. What is chosen, and for whom, is decided
-//!   by the [planner](super::planner), which knows what is merged elsewhere.
-//! * Space is *quarantined* for this very leader's round from the commit that takes it to the one
-//!   that names what was made of it, and it is written only in between: the first of these is
-//!   confirmed before the first write is submitted, the last write has completed before the second
-//!   is joined, and its flush comes before its root. So a merge that ends anywhere leaves nothing
-//!   that must be looked for: a successor finds its space where it finds all that this leader may
-//!   still be writing, and frees it by the same proof.
-//! * Run numbers are taken with the space. Those that aren't used stay unused.
-//! * The change is one plan: runs out, runs in, and all space that is left over, or was the
-//!   inputs', freed.
-//! * A turn merges a bounded number of items. A merge waits for the device and for commits, never
-//!   for a client.
+//! * At most one local compaction is in progress. The [planner](super::planner), which knows about
+//!   the remote ones, picks its inputs.
+//! * Output space is *quarantined* under this leader's round, from the commit that allocates it to
+//!   the commit that installs the outputs, and is written only in between. The first commit is
+//!   confirmed before the first write is submitted. The last write completes before the second
+//!   commit is joined, and is flushed before that commit's root. An interrupted compaction
+//!   therefore needs no recovery: a successor finds its space with everything else that this leader
+//!   may still be writing, and frees it after the same fence confirmation.
+//! * Run ids are allocated with the space. Unused ones are never reused.
+//! * One plan removes the inputs, adds the outputs, and frees the inputs' space and the unused
+//!   space.
+//! * A step merges a bounded number of items. The compaction waits for the device and for commits,
+//!   never for a client.
 //!
-//! A merge that fails gives its space back and is tried again after a pause, and if it was for
-//! space, with as few runs as can be.
-//!
-//! What this module deliberately doesn't know: what to merge, and the device.
+//! A failed compaction frees its space and is retried after a delay. If it failed for lack of
+//! space, the retry uses as few runs as possible.
 
 use super::budget::Placement;
 use super::space::{Holder, Taken, end_merge};
@@ -49,27 +47,28 @@ use crate::server::request::{Context, Halt, Progress};
 use heapless::{Deque, Vec};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 
-/// Items merged without looking at anything else.
+/// Items merged in one attempt of the request.
 const ITEMS_PER_RUN: u32 = 128;
-/// Runs of the job in one step of the server.
+/// Attempts of the request in one step of the server.
 const RUNS_PER_STEP: u32 = 16;
 
 const _: () = assert!(POOL_MAX <= u32::BITS as usize);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    Resting,
-    Taking,
+    Idle,
+    Allocating,
     Merging,
-    Changing,
-    Giving,
-    /// What is to be done is done, and becomes durable.
+    Installing,
+    Freeing,
+    /// The work is done, and its commit is becoming durable.
     Ending,
-    /// What was taken can't be given back. No merge follows in this term; a later one frees it.
+    /// The allocated space could not be freed. No local compaction follows in this term; a later
+    /// term frees the space.
     Stuck,
 }
 
-/// What the job waits for that the cache doesn't know of.
+/// What the compaction waits for, apart from the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
     Not,
@@ -79,41 +78,41 @@ enum Pause {
     Write,
 }
 
-/// How far a merge of the server's own is.
+/// The progress of a local compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Outcome {
-    /// It goes on.
+    /// It continues.
     GoesOn,
-    /// It is over, and was made.
+    /// It has succeeded.
     Made,
-    /// It was given up, for this reason.
+    /// It has failed with this error.
     GivenUp(Error),
 }
 
-/// The job. See the module.
+/// The local compaction. See the module.
 pub(in crate::server) struct Merger<'m> {
     run_blocks: u64,
     merge: Option<&'m mut Merge<'m>>,
     stage: Stage,
     pause: Pause,
-    /// Its place among the requests.
+    /// Its index in the request table.
     place: Option<usize>,
     runs_left: u32,
-    /// What is quarantined for it.
+    /// Its quarantined output space.
     taken: Taken,
     /// Blocks to be written.
     writes: Deque<Sealed<'m>, POOL_MAX>,
-    /// Which tags are with the device.
+    /// Bit mask of the tags in flight.
     tags: u32,
-    /// A write that failed.
+    /// The error of a failed write.
     write_failed: Option<Error>,
-    /// Why it was given up.
+    /// Why the compaction was aborted.
     failed: Option<Error>,
     blocks: u64,
 }
 
 impl<'m> Merger<'m> {
-    /// Tags of its requests, counted from where the server lets them begin.
+    /// The number of I/O tags that it uses, above a base that the server assigns.
     pub(in crate::server) const TAGS: u64 = POOL_MAX as u64;
 
     pub(in crate::server) fn carve(
@@ -131,7 +130,7 @@ impl<'m> Merger<'m> {
         Ok(Merger {
             run_blocks: limits.run_blocks,
             merge,
-            stage: Stage::Resting,
+            stage: Stage::Idle,
             pause: Pause::Not,
             place: None,
             runs_left: 0,
@@ -144,35 +143,35 @@ impl<'m> Merger<'m> {
         })
     }
 
-    /// Blocks written since it was made.
+    /// Blocks written since the server started.
     pub(in crate::server) fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// Whether a merge can begin.
+    /// Whether a compaction can begin.
     pub(in crate::server) fn is_resting(&self) -> bool {
-        self.stage == Stage::Resting && self.place.is_none()
+        self.stage == Stage::Idle && self.place.is_none()
     }
 
-    /// The runs that it merges, those of the upper level first.
+    /// The input runs, those of the upper level first.
     pub(in crate::server) fn inputs(&self) -> &[Run] {
         match self.stage {
-            Stage::Taking | Stage::Merging | Stage::Changing => {
+            Stage::Allocating | Stage::Merging | Stage::Installing => {
                 self.merge.as_deref().expect("carved").inputs()
             }
-            Stage::Resting | Stage::Giving | Stage::Ending | Stage::Stuck => &[],
+            Stage::Idle | Stage::Freeing | Stage::Ending | Stage::Stuck => &[],
         }
     }
 
-    /// Begins to merge what was chosen, in this place among the requests.
+    /// Begins to compact the picked runs, as the request at index `place` of the table.
     pub(in crate::server) fn begin(&mut self, place: usize, choice: &Choice, placement: Placement) {
-        (self.stage, self.place, self.pause) = (Stage::Taking, Some(place), Pause::Not);
+        (self.stage, self.place, self.pause) = (Stage::Allocating, Some(place), Pause::Not);
         (self.write_failed, self.failed) = (None, None);
         self.taken.plan(choice, placement);
         self.merge.as_deref_mut().expect("carved").begin(choice);
     }
 
-    /// A step of the server begins: the place of the job, if it was waiting for that.
+    /// Called at the start of a server step. Returns the request's index if it waited for that.
     pub(in crate::server) fn wake(&mut self) -> Option<usize> {
         self.runs_left = RUNS_PER_STEP;
         if self.pause != Pause::Step {
@@ -182,21 +181,21 @@ impl<'m> Merger<'m> {
         self.place
     }
 
-    /// Whether the job only waits for the next step.
+    /// Whether the compaction waits only for the next step.
     pub(in crate::server) fn wants_step(&self) -> bool {
         self.pause == Pause::Step
     }
 
-    /// The term is over. What was taken stays where a successor finds it.
+    /// Called at the end of a term. The allocated space stays quarantined for the successor.
     pub(in crate::server) fn reset(&mut self) {
         self.abandon();
-        (self.stage, self.pause, self.place) = (Stage::Resting, Pause::Not, None);
+        (self.stage, self.pause, self.place) = (Stage::Idle, Pause::Not, None);
         if !is_active(Mutant::StaleTermMemory) {
             self.taken.clear();
         }
     }
 
-    /// The next write to submit, its tag counted from this one.
+    /// The next write to submit, with a tag relative to `base`.
     pub(in crate::server) fn poll_request(&mut self, base: Tag) -> Option<BlockRequest<'m>> {
         let Sealed { blkno, block } = self.writes.pop_front()?;
         let tag = self.tags.trailing_ones();
@@ -205,10 +204,12 @@ impl<'m> Merger<'m> {
         Some(BlockRequest { tag, op: BlockOp::Write(blkno, block) })
     }
 
-    /// Takes note of a write that has ended, which may be one of an earlier term.
+    /// Handles the completion of a write, which may belong to an earlier term.
     pub(in crate::server) fn handle_completion(&mut self, base: Tag, done: Completion<'m>) {
         self.tags &= !(1 << (done.tag.0 - base.0));
-        let BlockOp::Write(blkno, block) = done.op else { unreachable!("it only writes") };
+        let BlockOp::Write(blkno, block) = done.op else {
+            unreachable!("a compaction only writes")
+        };
         self.merge.as_deref_mut().expect("carved").give_block(block);
         match done.result {
             Ok(()) => self.blocks += 1,
@@ -219,7 +220,7 @@ impl<'m> Merger<'m> {
         }
     }
 
-    /// Which input couldn't be read, if that is why the last merge was given up.
+    /// The input run that could not be read, if that is what `error` reports.
     pub(in crate::server) fn unread(&self, error: Error) -> Option<RunId> {
         let (Error::Corrupt { blkno, .. } | Error::Io { blkno, .. }) = error else { return None };
         let holds =
@@ -227,57 +228,57 @@ impl<'m> Merger<'m> {
         self.merge.as_deref()?.inputs().iter().find(holds).map(Run::id)
     }
 
-    /// Whether it has just put what it made into the manifest.
+    /// Whether it has just installed its outputs in the manifest.
     pub(in crate::server) fn has_changed(&self) -> bool {
         self.stage == Stage::Ending && self.failed.is_none()
     }
 
-    /// The commit that the job has joined is confirmed, or it joined none.
+    /// Called when the commit that the request joined is confirmed, or if it joined none.
     pub(in crate::server) fn on_durable(&mut self) -> Outcome {
         match self.stage {
-            Stage::Taking => {
+            Stage::Allocating => {
                 let merge = self.merge.as_deref_mut().expect("carved");
                 for (run, extent) in self.taken.grants.iter().copied() {
-                    merge.give_space(run, extent).expect("room was looked for");
+                    merge.give_space(run, extent).expect("capacity was checked");
                 }
                 self.taken.grants.clear();
                 self.stage = Stage::Merging;
                 return Outcome::GoesOn;
             }
-            Stage::Ending | Stage::Giving => self.stage = Stage::Resting,
-            Stage::Merging | Stage::Changing | Stage::Resting | Stage::Stuck => {}
+            Stage::Ending | Stage::Freeing => self.stage = Stage::Idle,
+            Stage::Merging | Stage::Installing | Stage::Idle | Stage::Stuck => {}
         }
         self.place = None;
         self.failed.take().map_or(Outcome::Made, Outcome::GivenUp)
     }
 
-    /// Does the next part. The job ends with [`Progress::Known`].
+    /// Runs the next step. The request ends with [`Progress::Known`].
     pub(in crate::server) fn run(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
         let advanced = match self.stage {
-            Stage::Resting | Stage::Ending | Stage::Stuck => Ok(Progress::Known),
-            Stage::Taking => self.take(cx),
+            Stage::Idle | Stage::Ending | Stage::Stuck => Ok(Progress::Known),
+            Stage::Allocating => self.take(cx),
             Stage::Merging => self.merge(cx),
-            Stage::Changing => self.change(cx),
-            Stage::Giving => self.give_back(cx),
+            Stage::Installing => self.change(cx),
+            Stage::Freeing => self.free_space(cx),
         };
         match advanced {
             Ok(progress) => Ok(progress),
             Err(Stop::Wait(wait)) => Err(Stop::Wait(wait).into()),
-            Err(Stop::Fail(error)) => Ok(self.give_up(error)),
+            Err(Stop::Fail(error)) => Ok(self.abort(error)),
         }
     }
 
-    fn give_up(&mut self, error: Error) -> Progress {
-        if self.stage == Stage::Giving {
+    fn abort(&mut self, error: Error) -> Progress {
+        if self.stage == Stage::Freeing {
             self.stage = Stage::Stuck;
             return Progress::Known;
         }
-        (self.stage, self.failed) = (Stage::Giving, Some(error));
+        (self.stage, self.failed) = (Stage::Freeing, Some(error));
         self.abandon();
         Progress::More
     }
 
-    /// Forgets what was merged. Blocks that the device has come back when it is done.
+    /// Discards the merge state. Buffers with I/O in flight are returned on completion.
     fn abandon(&mut self) {
         self.taken.grants.clear();
         let Some(merge) = self.merge.as_deref_mut() else { return };
@@ -318,26 +319,26 @@ impl<'m> Merger<'m> {
                 Ok(Progress::Waits)
             }
             Merged::Write => {
-                let sealed = merge.poll_write().expect("it said so");
-                self.writes.push_back(sealed).expect("as many as there is memory for");
+                let sealed = merge.poll_write().expect("the merge reported a write");
+                self.writes.push_back(sealed).expect("the queue holds every buffer");
                 Ok(Progress::More)
             }
             Merged::Block if self.is_writing() => Ok(self.wait_for_write()),
-            Merged::Block => unreachable!("a merge gets on with the memory it has"),
+            Merged::Block => unreachable!("a merge has enough buffers to progress"),
             Merged::Space => {
                 self.taken.want_more(self.run_blocks);
-                self.stage = Stage::Taking;
+                self.stage = Stage::Allocating;
                 Ok(Progress::More)
             }
             Merged::Change if self.is_writing() => Ok(self.wait_for_write()),
             Merged::Change => {
-                self.stage = Stage::Changing;
+                self.stage = Stage::Installing;
                 Ok(Progress::More)
             }
         }
     }
 
-    /// Puts what was made in the place of what it was made of.
+    /// Replaces the inputs with the outputs in the manifest.
     fn change(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
         if let Some(error) = self.write_failed {
             return Err(error.into());
@@ -356,13 +357,13 @@ impl<'m> Merger<'m> {
         Ok(Progress::Done)
     }
 
-    /// Gives back what was taken, once nothing of it is being written.
-    fn give_back(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
+    /// Frees the allocated space once no write to it is in flight.
+    fn free_space(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
         if self.is_writing() {
             return Ok(self.wait_for_write());
         }
         if self.taken.extents.is_empty() {
-            self.stage = Stage::Resting;
+            self.stage = Stage::Idle;
             return Ok(Progress::Known);
         }
         let nothing = Change { remove: &[], add: &[] };

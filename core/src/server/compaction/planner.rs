@@ -1,35 +1,31 @@
-//! Choosing what is merged, and knowing what is.
+//! The compaction planner: picks the next compaction, and tracks those in progress.
 //!
 //! ```text
-//!            is due             a choice, and a client's turn   enough      durable
+//!            is due             picked, for a client             enough      durable
 //!   Resting ----------> Choosing -----------------> Lending ----------> Lent ---------> Resting
-//!      ^                 |  |  |                      | no space                asks the client
-//!      |    nothing      |  |  | the server's turn    v
-//!      +-----------------+  |  +-------> Chosen ---> Resting: the server's own merge begins
-//!      |     durable        | one moves
+//!      ^                 |  |  |                      | no space              sends the request
+//!      |    nothing      |  |  | for the server       v
+//!      +-----------------+  |  +-------> Chosen ---> Resting: the local compaction begins
+//!      |     durable        | trivial move
 //!      +------------------ Moving
 //! ```
 //!
-//! # When
+//! # Triggers
 //!
-//! When a level has too many runs; and, on a volume that is left alone, when what was deleted is
-//! worth it: see [`sweeps`](super::idle). Also when a loan finds no space: see
-//! [`reclaim`](super::reclaim).
+//! A compaction is due when a level has too many runs, when an [idle](super::idle) volume has
+//! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)).
 //!
 //! # Invariants
 //!
-//! * No two merges have an input in common: what is merged, or is about to be, is busy. What was
-//!   chosen stays in the manifest until that merge takes it out.
-//! * What fails is tried again after a pause, by another client if there is one. Each failure in a
-//!   row doubles the time in which this client isn't asked.
-//! * What a client couldn't read or write is merged by the server itself, so that it sees whether
-//!   it is the client, and if not, which run it is. A run that it couldn't read [`TRIES`] times is
-//!   *damaged* for the rest of the term: no merge is tried with it any more, and it
-//!   [gets out of the way](crate::lsm::picker).
-//! * Nobody waits for a merge but the transactions that [`is_pressed`](Planner::is_pressed) holds
-//!   back.
-//!
-//! What this module deliberately doesn't know: how runs are merged, and what makes a good choice.
+//! * No two compactions share an input: the inputs of running and starting jobs are busy. A picked
+//!   run stays in the manifest until its own compaction removes it.
+//! * A failed compaction is retried after a delay, by another client if there is one. Each
+//!   consecutive failure doubles the time for which that client gets no request.
+//! * After a client's read or write error the server retries locally, to learn whether the client
+//!   or a run is at fault. A run that the server fails to read [`TRIES`] times counts as *corrupt*
+//!   for the rest of the term: it is never an input again, and the [picker](crate::lsm::picker)
+//!   works around it.
+//! * Only the transactions throttled by [`Planner::is_pressed`] wait for a compaction.
 
 use super::budget::{Placement, Room};
 use super::idle::Sweeps;
@@ -57,18 +53,18 @@ use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
 
-/// Compactions that clients are at work on, or have been asked for, at a time.
+/// Maximum number of concurrent remote compactions.
 const JOBS_MAX: usize = 8;
-/// Runs that are merged at a time: by clients, and by the server.
+/// Maximum number of input runs of all compactions, remote and local.
 const BUSY_MAX: usize = (JOBS_MAX + 1) * (UPPERS_MAX + LOWERS_MAX);
-/// Entries of the manifest looked at in one run.
+/// Manifest entries examined in one attempt.
 const CHOOSER_STEPS: u32 = 16;
-/// The delay of a choice that only waits for the server's next steps.
-const MOMENT: Duration = Duration::from_millis(1);
-/// The server itself tries so often to read a run before it takes it for damaged.
+/// The delay of a pick that waits only for the server's next steps.
+const PICK_DELAY: Duration = Duration::from_millis(1);
+/// Failed local reads after which a run counts as corrupt.
 const TRIES: u8 = 3;
-/// Runs that couldn't be read, and are remembered. One more makes the first forgotten, until it is
-/// found again.
+/// Capacity of the list of unreadable runs. On overflow the oldest is dropped, until it fails
+/// again.
 const UNREAD_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,85 +73,85 @@ enum Stage {
     Starting,
     Choosing,
     Moving,
-    /// The server is to merge it.
+    /// Picked for a local compaction.
     Chosen,
     Lending,
     Lent,
-    /// What is to be done is done, and becomes durable.
+    /// The work is done, and its commit is becoming durable.
     Ending,
-    /// Space is too tight for the client that was to merge.
+    /// Space is too tight for a remote compaction.
     Declined,
-    /// There was nothing.
+    /// The picker found nothing.
     Idle,
     Failed(Error),
 }
 
-/// What is chosen for.
+/// The reason for a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Aim {
     /// Some level has too many runs.
     Levels,
-    /// The volume is quiet: what was deleted is to go, with this much patience.
+    /// The volume is idle: drop deleted items, with this effort.
     Sweep(u64),
-    /// Space is needed: the same, at once.
+    /// Space is needed: drop deleted items at once, with this effort.
     Reclaim(u64),
 }
 
-/// Who is to merge what is being chosen.
+/// The node that runs the compaction being picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Executor {
     Server,
     Client(ClientId, u8),
 }
 
-/// What follows when the planner has come to an end.
+/// The action that follows when the planner has finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Next {
     Nothing,
-    /// The server's own merge is to begin.
+    /// Begin the local compaction.
     Begin,
-    /// This client is to be asked, for what it was lent in this place.
+    /// Send the request to this client, with the space lent for this job slot.
     Ask(ClientId, u8),
 }
 
-/// A run that the server couldn't read when it merged it, and how often.
+/// A run that a local compaction failed to read, and the number of failures.
 #[derive(Debug, Clone, Copy)]
 struct Unread {
     run: RunId,
     tries: u8,
 }
 
-/// What chooses, and knows what clients are at work on. See the module.
+/// The compaction planner. See the module.
 pub(in crate::server) struct Planner<'m> {
     policy: Policy,
     level_0_max: u64,
     run_blocks: u64,
     chooser: Option<&'m mut Chooser>,
     stage: Stage,
-    /// Its place among the requests.
+    /// Its index in the request table.
     place: Option<usize>,
     aim: Aim,
     executor: Executor,
-    /// The client that it lends to is gone, or has begun anew.
-    is_doomed: bool,
-    /// The compaction that is being lent for.
+    /// The client that it lends to was removed, or has reset its compaction state.
+    is_cancelled: bool,
+    /// The id of the job for which space is being lent.
     pub(in crate::server) id: u64,
     pub(in crate::server) taken: Taken,
     pub(in crate::server) jobs: &'m mut [Job],
     unread: Vec<Unread, UNREAD_MAX>,
     not_before: Option<Instant>,
-    /// That is because something failed.
+    /// `not_before` was set because of a failure.
     is_failing: bool,
-    /// The last failure was for want of space.
-    is_cramped: bool,
-    /// The free blocks when the last choice began, if deletes waited for space then. Else 0.
+    /// The last failure was for lack of space.
+    lacked_space: bool,
+    /// The free blocks when the last pick began, if deletes were waiting for space; otherwise 0.
     urgent_free: u64,
-    /// When the last choice began, only the server had room to merge.
+    /// When the last pick began, only the server had enough space to compact.
     pub(in crate::server) is_tight: bool,
-    /// Where the outputs of what was chosen go.
+    /// The placement of the picked compaction's outputs.
     pub(in crate::server) placement: Placement,
     pub(in crate::server) reclaim: Reclaim,
-    /// There is somebody who can merge.
+    /// An executor is available.
     pub(in crate::server) is_manned: bool,
     pub(in crate::server) last_asked: ClientId,
     pub(in crate::server) sweeps: Sweeps,
@@ -176,14 +172,14 @@ impl<'m> Planner<'m> {
             place: None,
             aim: Aim::Levels,
             executor: Executor::Server,
-            is_doomed: false,
+            is_cancelled: false,
             id: 0,
             taken: Taken::default(),
             jobs: arena.slice(JOBS_MAX as u32, |_| Job::NONE)?,
             unread: Vec::new(),
             not_before: None,
             is_failing: false,
-            is_cramped: false,
+            lacked_space: false,
             urgent_free: 0,
             is_tight: false,
             placement: Placement::default(),
@@ -199,22 +195,23 @@ impl<'m> Planner<'m> {
         self.counters
     }
 
-    /// The term is over: what was lent stays where a successor finds it.
+    /// Called at the end of a term. Lent space stays recorded for the successor.
     pub(in crate::server) fn reset(&mut self) {
         self.counters.dropped += self.jobs.iter().filter(|job| job.choice.is_some()).count() as u64;
         self.jobs.iter_mut().for_each(|job| job.choice = None);
-        (self.stage, self.place, self.is_doomed) = (Stage::Resting, None, false);
-        (self.not_before, self.is_failing, self.is_cramped) = (None, false, false);
+        (self.stage, self.place, self.is_cancelled) = (Stage::Resting, None, false);
+        (self.not_before, self.is_failing, self.lacked_space) = (None, false, false);
         (self.is_manned, self.sweeps) = (true, Sweeps::NEW);
         (self.is_tight, self.reclaim) = (false, Reclaim::default());
         self.unread.clear();
     }
 
-    /// What is merged now, `own` by the server; and how many of each level are on top of a merge.
+    /// The inputs of all compactions, with `own` those of the local one; and the number of upper
+    /// inputs in each level.
     fn busy(&self, own: &[Run]) -> (Vec<RunId, BUSY_MAX>, [u64; LEVELS]) {
         let (mut busy, mut pending) = (Vec::new(), [0; LEVELS]);
         let mut add = |run: &Run, on_top: bool| {
-            busy.push(run.id()).expect("as many as can be merged at a time");
+            busy.push(run.id()).expect("BUSY_MAX covers all inputs");
             pending[usize::from(run.level)] += u64::from(on_top);
         };
         for choice in self.jobs.iter().filter_map(|job| job.choice.as_ref()) {
@@ -226,7 +223,7 @@ impl<'m> Planner<'m> {
         (busy, pending)
     }
 
-    /// What should be chosen for, if there is somebody to merge it.
+    /// The reason for which a compaction is due now, if any.
     pub(in crate::server) fn due(
         &mut self,
         now: Instant,
@@ -235,7 +232,7 @@ impl<'m> Planner<'m> {
     ) -> Option<Aim> {
         // Waiting deletes end the pause after a lack of space, if a merge has more room now.
         let has_more_room = self.is_failing
-            && self.is_cramped
+            && self.lacked_space
             && self.reclaim.is_urgent()
             && store.trees.free.free_blocks() > self.urgent_free;
         self.not_before = self.not_before.filter(|at| *at > now && !has_more_room);
@@ -244,14 +241,14 @@ impl<'m> Planner<'m> {
             return None;
         }
         let mut level_runs = store.trees.level_runs;
-        // What is not durable yet can't be merged, and with it the rest would seem to be enough.
+        // Only durable runs can be compacted, so the others must not count towards the trigger.
         let durable = store.root().map_or(0, |root| root.fields().level_runs[0].get());
         level_runs[0] = level_runs[0].min(durable);
         if self.is_wanted(&level_runs, own) {
             return Some(Aim::Levels);
         }
-        let sweep = self.sweeps.due(now).map(Aim::Sweep);
-        let aim = self.reclaim.patience().map(Aim::Reclaim).or(sweep)?;
+        let idle = self.sweeps.due(now).map(Aim::Sweep);
+        let aim = self.reclaim.effort().map(Aim::Reclaim).or(idle)?;
         if self.is_at_work() || !own.is_empty() {
             self.put_off(now);
             return None;
@@ -259,23 +256,23 @@ impl<'m> Planner<'m> {
         Some(aim)
     }
 
-    /// What is due cannot begin now.
+    /// Postpones a due compaction that cannot begin now.
     pub(in crate::server) fn put_off(&mut self, now: Instant) {
         self.sweeps.put_off(now);
         self.reclaim.put_off(now);
     }
 
-    /// What is due begins after a moment.
+    /// Delays the next pick by a moment.
     pub(in crate::server) fn defer(&mut self, now: Instant) {
-        self.not_before = Some(now.plus(MOMENT));
+        self.not_before = Some(now.plus(PICK_DELAY));
     }
 
-    /// A transaction has brought runs.
+    /// Called when a transaction has added runs.
     pub(in crate::server) fn on_recorded(&mut self, now: Instant) {
         self.sweeps.on_recorded(now);
     }
 
-    /// Whether a level has too many runs, those left out that are on top of a merge.
+    /// Whether a level has too many runs, not counting the upper inputs of running compactions.
     fn is_wanted(&self, level_runs: &[u64; LEVELS], own: &[Run]) -> bool {
         let (_, pending) = self.busy(own);
         let mut idle = *level_runs;
@@ -283,23 +280,23 @@ impl<'m> Planner<'m> {
         self.policy.is_due(&idle)
     }
 
-    /// When to look again whether something is due.
+    /// When to check again whether a compaction is due or overdue.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
-        let look =
+        let due =
             [self.sweeps.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();
-        let look = self.not_before.or(look);
-        let look = look.filter(|_| self.place.is_none());
+        let due = self.not_before.or(due);
+        let due = due.filter(|_| self.place.is_none());
         let jobs = self.jobs.iter().flat_map(|job| [job.lost_at(), job.slow_at()]);
-        jobs.flatten().chain(look).min()
+        jobs.flatten().chain(due).min()
     }
 
-    /// Whether anything is being chosen, or is at work with a client.
+    /// Whether the picker or a remote compaction is running.
     pub(in crate::server) fn is_at_work(&self) -> bool {
         self.place.is_some() || self.jobs.iter().any(|job| job.choice.is_some())
     }
 
-    /// Whether transactions with runs are to wait: level 0 is far above its threshold, and merging
-    /// goes on, with the server if `own` says so, or is about to.
+    /// Whether transactions are throttled: level 0 is at its limit, and a compaction is running or
+    /// about to start. `own` is true if a local compaction is running.
     pub(in crate::server) fn is_pressed(&self, level_runs: &[u64; LEVELS], own: bool) -> bool {
         let is_quick = |job: &Job| job.choice.is_some() && !job.is_slow;
         let begins =
@@ -314,34 +311,34 @@ impl<'m> Planner<'m> {
 
     pub(in crate::server) fn begin(&mut self, place: usize, aim: Aim, executor: Executor) {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
-        (self.aim, self.executor, self.is_doomed) = (aim, executor, false);
-        let patience = match aim {
+        (self.aim, self.executor, self.is_cancelled) = (aim, executor, false);
+        let effort = match aim {
             Aim::Levels => None,
-            Aim::Sweep(patience) | Aim::Reclaim(patience) => Some(patience),
+            Aim::Sweep(effort) | Aim::Reclaim(effort) => Some(effort),
         };
-        self.chooser.as_deref_mut().expect("carved").aim(patience);
+        self.chooser.as_deref_mut().expect("carved").aim(effort);
     }
 
-    /// Begins to choose for the server itself.
+    /// Begins to pick for a local compaction.
     #[cfg(test)]
     pub(in crate::server) fn begin_own(&mut self, place: usize, aim: Aim) {
         self.begin(place, aim, Executor::Server);
     }
 
-    /// What was chosen.
+    /// The picked runs.
     pub(in crate::server) fn choice(&self) -> &Choice {
         self.chooser.as_deref().expect("carved").choice()
     }
 
-    /// The runs of the manifest have changed.
+    /// Called when a compaction has changed the manifest.
     pub(in crate::server) fn on_changed(&mut self) {
         self.counters.merges += 1;
-        // A merge that failed for lack of space may fit now.
-        self.is_failing &= !core::mem::take(&mut self.is_cramped);
+        // A compaction that failed for lack of space may fit now.
+        self.is_failing &= !core::mem::take(&mut self.lacked_space);
         self.look_again();
     }
 
-    /// What was busy is so no more.
+    /// Called when busy runs have become available.
     pub(in crate::server) fn look_again(&mut self) {
         self.reclaim.wake();
         if !self.is_failing {
@@ -349,11 +346,16 @@ impl<'m> Planner<'m> {
         }
     }
 
-    /// A merge was given up.
-    pub(in crate::server) fn on_failed(&mut self, now: Instant, pause: Duration, is_cramped: bool) {
+    /// Called when a compaction has failed.
+    pub(in crate::server) fn on_failed(
+        &mut self,
+        now: Instant,
+        pause: Duration,
+        lacked_space: bool,
+    ) {
         self.counters.failures += 1;
-        if is_cramped && !core::mem::replace(&mut self.is_cramped, true) {
-            // The smallest merge is tried at once.
+        if lacked_space && !core::mem::replace(&mut self.lacked_space, true) {
+            // The smallest compaction is tried at once.
             return self.defer(now);
         }
         self.sweeps.on_nothing();
@@ -361,7 +363,7 @@ impl<'m> Planner<'m> {
         (self.not_before, self.is_failing) = (Some(now.plus(pause)), true);
     }
 
-    /// The server's own merge has ended.
+    /// Called when the local compaction has ended.
     pub(in crate::server) fn on_own(&mut self, now: Instant, failed: Option<Error>) {
         match failed {
             Some(error) => self.on_failed(now, MERGE_RETRY, error == Error::NoSpace),
@@ -369,7 +371,7 @@ impl<'m> Planner<'m> {
         }
     }
 
-    /// The server's own merge was given up because it couldn't read this run.
+    /// Called when the local compaction failed because it could not read `run`.
     pub(in crate::server) fn on_unread(&mut self, run: RunId) {
         if let Some(known) = self.unread.iter_mut().find(|unread| unread.run == run) {
             known.tries = known.tries.saturating_add(1);
@@ -378,11 +380,11 @@ impl<'m> Planner<'m> {
         if self.unread.is_full() {
             self.unread.remove(0);
         }
-        self.unread.push(Unread { run, tries: 1 }).expect("room was made");
+        self.unread.push(Unread { run, tries: 1 }).expect("an entry was removed");
     }
 
-    /// What a client couldn't merge, for the server to try it, if it is not about to merge
-    /// something else.
+    /// Takes a job that a client failed, for a local retry. `None` while the planner is picking
+    /// another local compaction.
     pub(in crate::server) fn take_doubted(&mut self) -> Option<Choice> {
         if self.place.is_some() && self.executor == Executor::Server {
             return None;
@@ -390,10 +392,10 @@ impl<'m> Planner<'m> {
         self.jobs.iter_mut().find(|job| job.is_doubted && job.choice.is_some())?.choice.take()
     }
 
-    /// Drops what this client was asked for.
+    /// Drops this client's jobs.
     pub(in crate::server) fn forget(&mut self, client: ClientId) {
         if matches!(self.executor, Executor::Client(of, _) if of == client) {
-            self.is_doomed = true;
+            self.is_cancelled = true;
         }
         for job in self.jobs.iter_mut().filter(|job| job.client == client) {
             job.choice = None;
@@ -401,7 +403,7 @@ impl<'m> Planner<'m> {
         self.look_again();
     }
 
-    /// Of these it is counted that an eviction ended them.
+    /// Counts jobs that an eviction ended.
     pub(in crate::server) fn on_evicted(&mut self, dropped: u64) {
         self.counters.evicted += dropped;
     }
@@ -410,19 +412,19 @@ impl<'m> Planner<'m> {
         self.jobs.iter().position(|job| job.choice.is_some() && job.id == id)
     }
 
-    /// The commit that the job has joined is confirmed, or it joined none.
+    /// Called when the commit that the request joined is confirmed, or if it joined none.
     pub(in crate::server) fn on_durable(&mut self, now: Instant) -> Next {
         let stage = core::mem::replace(&mut self.stage, Stage::Resting);
         self.place = None;
         match (stage, self.executor) {
             (Stage::Chosen, _) => return Next::Begin,
-            (Stage::Lent, Executor::Client(client, place)) if !self.is_doomed => {
+            (Stage::Lent, Executor::Client(client, place)) if !self.is_cancelled => {
                 return Next::Ask(client, place);
             }
             (Stage::Idle, _) => match self.aim {
                 Aim::Levels => self.not_before = Some(now.plus(MERGE_LOOK)),
                 Aim::Sweep(_) => self.sweeps.on_nothing(),
-                Aim::Reclaim(patience) => self.reclaim.on_nothing(patience),
+                Aim::Reclaim(effort) => self.reclaim.on_nothing(effort),
             },
             (Stage::Declined, _) => self.defer(now),
             (Stage::Failed(error), _) => self.on_failed(now, MERGE_RETRY, error == Error::NoSpace),
@@ -440,14 +442,15 @@ impl<'m> Planner<'m> {
         Next::Nothing
     }
 
-    /// Does the next part. It ends with [`Progress::Known`], or when a commit is durable.
+    /// Runs the next step. The request ends with [`Progress::Known`], or when its commit is
+    /// durable.
     pub(in crate::server) fn run(
         &mut self,
         cx: &mut Context<'_, '_>,
         members: &mut Members<'_>,
         own: &[Run],
     ) -> Result<Progress, Halt> {
-        if self.is_doomed {
+        if self.is_cancelled {
             self.stage = Stage::Ending;
             return Ok(Progress::Known);
         }
@@ -478,14 +481,14 @@ impl<'m> Planner<'m> {
         }
     }
 
-    /// The space that is being lent.
+    /// The job slot for which space is being lent.
     fn space<'a>(&self, members: &'a mut Members<'_>) -> Option<&'a mut Space> {
         let Executor::Client(client, place) = self.executor else { return None };
         let member = members.find(client)?;
         Some(&mut member.helper.spaces[usize::from(place)])
     }
 
-    /// Fits the choice to the free space. Returns whether the executor can merge in it.
+    /// Limits the pick to the free space. Returns whether the executor can compact within it.
     fn fit(&mut self, cx: &mut Context<'_, '_>) -> Result<bool, Stop> {
         let room = Room::measure(cx)?;
         let is_remote = self.executor != Executor::Server;
@@ -493,7 +496,7 @@ impl<'m> Planner<'m> {
         let free = cx.store.trees.free.free_blocks();
         self.urgent_free = if self.reclaim.is_urgent() { free } else { 0 };
         self.placement = room.placement(is_remote, self.reclaim.is_urgent());
-        let bounds = match self.is_cramped {
+        let bounds = match self.lacked_space {
             true => Bounds::SMALLEST,
             false => room.bounds(self.placement, if is_remote { self.run_blocks } else { 0 }),
         };
@@ -512,8 +515,8 @@ impl<'m> Planner<'m> {
             pending = [0; LEVELS];
         }
         let merges = self.counters.merges;
-        let damaged = self.unread.iter().filter(|unread| unread.tries >= TRIES);
-        let damaged: Vec<RunId, UNREAD_MAX> = damaged.map(|unread| unread.run).collect();
+        let corrupt = self.unread.iter().filter(|unread| unread.tries >= TRIES);
+        let corrupt: Vec<RunId, UNREAD_MAX> = corrupt.map(|unread| unread.run).collect();
         let chooser = self.chooser.as_deref_mut().expect("carved");
         let durable = cx.store.root().map_or(0, |root| root.fields().next_seq.get());
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
@@ -521,7 +524,7 @@ impl<'m> Planner<'m> {
             manifest: &Manifest::new(trees.manifest, cx.volume_blocks),
             level_runs: &trees.level_runs,
             busy: &busy,
-            damaged: &damaged,
+            damaged: &corrupt,
             pending: &pending,
             merges,
             next_order: durable.saturating_mul(RUNS_MAX as u64),
@@ -554,10 +557,10 @@ impl<'m> Planner<'m> {
         Ok(Progress::More)
     }
 
-    /// Moves a run down as it is.
+    /// Moves a run down one level without rewriting it.
     fn move_down(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
         let choice = self.choice();
-        let (from, to) = (choice.uppers[0], choice.moved().expect("it was to be moved"));
+        let (from, to) = (choice.uppers[0], choice.moved().expect("the pick is a move"));
         let (from, to) = ([from], [to]);
         let mut edits = cx.store.edits();
         edits.change(&move_down(&from, &to));
@@ -575,7 +578,7 @@ impl<'m> Planner<'m> {
         members: &mut Members<'_>,
     ) -> Result<Progress, Stop> {
         let Executor::Client(client, place) = self.executor else {
-            unreachable!("it is a client's")
+            unreachable!("only remote compactions borrow space")
         };
         let inputs = self.choice().runs().count();
         let first = self.taken.extents.is_empty();
@@ -584,7 +587,7 @@ impl<'m> Planner<'m> {
             self.id = cx.store.trees.next_job;
             cx.store.trees.next_job += 1;
         }
-        let space = self.space(members).expect("it was forgotten, if it is gone");
+        let space = self.space(members).expect("a removed client cancels the pick");
         *space = Space::Asked(self.id, None);
         if !enough {
             return Ok(Progress::More);

@@ -1,15 +1,16 @@
 //! Compaction on demand: garbage is removed at once when a loan finds no space.
 //!
-//! A round asks the picker for sweeps with a growing patience, until it finds none.
+//! A round runs the picker with increasing effort, until it finds nothing.
 //!
-//! | pressure | caused by | last patience |
+//! | pressure | caused by | highest effort |
 //! |---|---|---|
 //! | [`Pressure::Mild`] | a refused loan for growth; a loan from the delete reserve | 8 |
 //! | [`Pressure::Urgent`] | a refused loan for deletes | [`EXHAUSTIVE`]: all garbage |
 //!
 //! # Invariants
 //!
-//! * A round ends, because sweeps do. It is not repeated before another transaction is durable.
+//! * A round terminates, as idle compaction does. It is not repeated before another transaction is
+//!   durable.
 //! * Only waiting deletes cause a compaction of the whole tree, and only until they get space.
 
 use crate::lsm::picker::EXHAUSTIVE;
@@ -17,15 +18,15 @@ use crate::mutant::{Mutant, is_active};
 use crate::server::timers::MERGE_LOOK;
 use outrider_hal::Instant;
 
-/// The patience of each stage of a round.
+/// The effort of each stage of a round.
 const STAGES: [u64; 3] = [8, 64, EXHAUSTIVE];
 
-/// How badly space is needed.
+/// The urgency of the need for space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::server) enum Pressure {
-    /// Garbage that is cheap to remove is worth it.
+    /// Remove the garbage that is cheap to remove.
     Mild,
-    /// Deletes wait: all garbage is worth it.
+    /// Deletes are waiting: remove all garbage.
     Urgent,
 }
 
@@ -59,15 +60,15 @@ impl Reclaim {
         self.wake();
     }
 
-    /// Deletes have got space: the round goes on only with what is cheap.
+    /// Called when deletes have got space. The round continues with cheap compactions only.
     pub(in crate::server) fn relieve(&mut self) {
         if let Some(round) = &mut self.round {
             (round.pressure, round.stage) = (Pressure::Mild, 0);
         }
     }
 
-    /// The patience for the next sweep, during a round.
-    pub(in crate::server) fn patience(&self) -> Option<u64> {
+    /// The effort of the next compaction, during a round.
+    pub(in crate::server) fn effort(&self) -> Option<u64> {
         self.round.map(|round| STAGES[round.stage])
     }
 
@@ -75,9 +76,9 @@ impl Reclaim {
         self.round.is_some_and(|round| round.pressure == Pressure::Urgent)
     }
 
-    /// The picker has found no sweep with this patience.
-    pub(super) fn on_nothing(&mut self, patience: u64) {
-        let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == patience) else {
+    /// Called when the picker has found nothing at this effort.
+    pub(super) fn on_nothing(&mut self, effort: u64) {
+        let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == effort) else {
             return;
         };
         if round.pressure == Pressure::Urgent && round.stage + 1 < STAGES.len() {
@@ -93,12 +94,12 @@ impl Reclaim {
         self.round = None;
     }
 
-    /// No sweep can start now.
+    /// Postpones the round because no compaction can start now.
     pub(super) fn put_off(&mut self, now: Instant) {
         self.wake_at = now.plus(MERGE_LOOK);
     }
 
-    /// A sweep may be able to start.
+    /// Called when a compaction may be able to start.
     pub(super) fn wake(&mut self) {
         self.wake_at = Instant(0);
     }
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     fn finish(reclaim: &mut Reclaim) -> heapless::Vec<u64, 4> {
-        core::iter::from_fn(|| reclaim.patience().inspect(|at| reclaim.on_nothing(*at))).collect()
+        core::iter::from_fn(|| reclaim.effort().inspect(|at| reclaim.on_nothing(*at))).collect()
     }
 
     #[test]
@@ -137,6 +138,6 @@ mod tests {
         reclaim.press(Pressure::Mild, 1);
         assert_eq!(reclaim.poll_timeout(), None);
         reclaim.press(Pressure::Mild, 2);
-        assert_eq!(reclaim.patience(), Some(8));
+        assert_eq!(reclaim.effort(), Some(8));
     }
 }

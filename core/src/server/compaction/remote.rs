@@ -1,40 +1,38 @@
-//! What a client merges for the server, and the space that it is lent for that.
+//! A client's remote compaction state, and the output space lent to it.
 //!
 //! ```text
-//!   A client's space, of which it has two:
+//!   Each of a client's two job slots:
 //!
-//!            lent           asked, durable       begun            what came of it is recorded
+//!            lent           requested, durable   accepted         result recorded
 //!   Free ------------> Asked -------------------------> Out ---------------------------> Free
-//!     ^                  | refused                       (known by its number, whether anybody
-//!     |   given back     v                                still counts on it or not)
+//!     ^                  | refused                       (identified by the job id, even
+//!     |   space freed    v                                after the job is abandoned)
 //!     +---------------- Back
 //! ```
-//!
-//! What this module deliberately doesn't know: what is merged.
 
 use crate::format::wire::message::AT_ONCE_MAX;
 use crate::net::RequestId;
 use crate::server::timers::MERGE_RETRY;
 use outrider_hal::Instant;
 
-/// That pause doubles with each failure in a row, so often at the most.
+/// The maximum number of times that consecutive failures double the retry delay.
 const DOUBLINGS_MAX: u8 = 6;
 
-/// Where the space of one of a client's compactions is.
+/// The state of the output space of one job slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(in crate::server) enum Space {
     #[default]
     Free,
-    /// Lent, or being lent, for this compaction; and the question, once it was asked.
+    /// Lent, or being lent, for this job id. Includes the request once it was sent.
     Asked(u64, Option<RequestId>),
-    /// The client is at work on this compaction.
+    /// The client is running this job.
     Out(u64),
-    /// The client has not begun. It is to be given back, from this time on.
+    /// The client did not start the job. The space is freed from this time on.
     Back(Instant),
 }
 
 impl Space {
-    /// For which compaction the client may be writing to it.
+    /// The job for which the client may be writing to the space.
     pub(in crate::server) fn out(self) -> Option<u64> {
         match self {
             Space::Asked(id, Some(_)) | Space::Out(id) => Some(id),
@@ -43,37 +41,37 @@ impl Space {
     }
 }
 
-/// What a client does for the server, and can.
+/// A client's remote compactions and its capacity for them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::server) struct Helper {
-    /// How many at a time; none until it has said so in this term.
+    /// The maximum number of concurrent jobs; 0 until the client announces it in this term.
     at_once: u8,
     pub(in crate::server) spaces: [Space; AT_ONCE_MAX as usize],
-    /// It is asked for nothing until then.
+    /// The client gets no request before this time.
     pub(in crate::server) ask_after: Instant,
-    /// Failures in a row.
+    /// Consecutive failures.
     pub(in crate::server) failures: u8,
 }
 
 impl Helper {
-    /// A client that is ready.
+    /// The state of a client that accepts `at_once` concurrent jobs.
     pub(in crate::server) fn ready(at_once: u8) -> Helper {
         Helper { at_once, ..Helper::default() }
     }
 
-    /// A place that nothing is lent for, if it can be asked for one more.
+    /// A free job slot, if the client accepts another job.
     pub(in crate::server) fn vacant(&self) -> Option<u8> {
         let used = self.spaces.iter().filter(|space| **space != Space::Free).count();
         let vacant = self.spaces.iter().position(|space| *space == Space::Free)?;
         (used < usize::from(self.at_once)).then_some(vacant as u8)
     }
 
-    /// Whether what was lent in this place is to be given back.
+    /// Whether the space of this job slot is to be freed.
     pub(in crate::server) fn is_back(&self, place: u8) -> bool {
         matches!(self.spaces[usize::from(place)], Space::Back(_))
     }
 
-    /// Nothing is lent in this place any more.
+    /// Marks this job slot as free.
     pub(in crate::server) fn release(&mut self, place: u8) {
         self.spaces[usize::from(place)] = Space::Free;
     }

@@ -1,17 +1,15 @@
-//! The space of a merge: taken before anything is written to it, and given up in one plan with what
-//! has come of the merge.
+//! The output space of a compaction: allocated before the first write, and released in the same
+//! plan that installs the result.
 //!
 //! # Invariants
 //!
-//! * It stands under whoever writes it, in one list: in quarantine under the leader's round, or in
-//!   the tree of loans under the client's number. So it is found by the same proof as all else that
-//!   this writer has, whoever leads then.
-//! * From the plan that takes it to the one that gives it up the list has all of it: free space,
-//!   the list, and the runs that were made never share a block, nor miss one.
-//! * Runs that a reader of an older root may come to are freed on a list that nobody takes from
-//!   while it reads.
-//!
-//! What this module deliberately doesn't know: what is merged, and when a commit is durable.
+//! * The space is recorded in one list under its writer: in the quarantine tree under the leader's
+//!   round, or in the loan tree under the client's id. Any leader therefore frees it after the same
+//!   fence confirmation as the writer's other space.
+//! * From allocation to release, the list contains all of the space. Free space, the list and the
+//!   output runs never share a block, and no block leaks.
+//! * Runs that a reader of an older root may reach are freed onto a deferred list, which is not
+//!   reused while the reader is active.
 
 use super::budget::Placement;
 use crate::error::{Corruption, Error, Stop};
@@ -28,26 +26,26 @@ use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// A shorter extent is of no use, if more is wanted.
+/// The shortest useful extent, unless less is needed.
 const PIECE_MIN: u64 = 16;
-/// Outputs that a merge into fragments leaves unplanned, in case its estimate is too low.
+/// Outputs that a compaction into fragments leaves unplanned, in case its estimate is too low.
 const SPARE_RUNS: u64 = 2;
-/// Lists of this part and later ones are those of merges; the ones before are of reserves.
+/// The first part number of compactions' lists. Lower ones belong to commit reserves.
 const PART: u16 = 1 << 15;
 
 const _: () = assert!(CHANGE_MAX <= LIST_MAX);
 
-/// Who writes it.
+/// The node that writes the space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Holder {
     /// The leader of this round.
     Leader(u64),
-    /// A client, for the first or the second compaction that it is asked for.
+    /// A client, with its job slot (0 or 1).
     Client(ClientId, u8),
 }
 
 impl Holder {
-    /// Where the list of its space stands.
+    /// The key of the list of its space.
     fn list(self) -> Place {
         match self {
             Holder::Leader(round) => {
@@ -58,7 +56,7 @@ impl Holder {
         }
     }
 
-    /// Whether a mistake leaves its space without an owner.
+    /// Whether a mutant leaves its space without an owner.
     fn is_forgotten(self) -> bool {
         match self {
             Holder::Leader(_) => is_active(Mutant::MergeSpaceUnowned),
@@ -72,14 +70,14 @@ fn loan_key(client: ClientId, place: u8) -> LoanKey {
     LoanKey { client: client.0.into(), pool: Pool::Compaction as u8, part }
 }
 
-/// What has been taken for a merge so far.
+/// The space allocated for a compaction so far.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Taken {
-    /// All of it, ascending.
+    /// All extents, in ascending order.
     pub(in crate::server) extents: Vec<Extent, CHANGE_MAX>,
-    /// What of it the merge is to get, once that is durable, each for the run of this number.
+    /// The extents, each with its run id, that the compaction receives once they are durable.
     pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
-    /// Blocks that are still to be taken. In fragments only blocks for items count.
+    /// Blocks still to be allocated. In fragments only item blocks count.
     wanted: u64,
     placement: Placement,
     /// The mean length of the inputs.
@@ -87,13 +85,13 @@ pub(in crate::server) struct Taken {
 }
 
 impl Taken {
-    /// Forgets what was taken.
+    /// Forgets the allocated space.
     pub(in crate::server) fn clear(&mut self) {
         self.extents.clear();
         self.grants.clear();
     }
 
-    /// Sets how much is to be taken for a choice, and where.
+    /// Sets the amount and the placement of the space for the picked runs.
     pub(in crate::server) fn plan(&mut self, choice: &Choice, placement: Placement) {
         let blocks: u64 = choice.runs().map(|run| run.entry.blocks()).sum();
         let items: u64 = choice.runs().map(|run| u64::from(run.entry.item_blocks.get())).sum();
@@ -106,19 +104,20 @@ impl Taken {
         (self.placement, self.input_blocks) = (placement, blocks / choice.runs().count() as u64);
     }
 
-    /// Begins to take for a client, which cannot ask for more and so gets `extra` blocks.
+    /// Begins to allocate for a client, which cannot ask for more and so gets `extra` blocks.
     pub(in crate::server) fn begin(&mut self, choice: &Choice, placement: Placement, extra: u64) {
         self.clear();
         self.plan(choice, placement);
         self.wanted += extra;
     }
 
-    /// What was taken has not sufficed.
+    /// Called when the allocated space was not enough.
     pub(in crate::server) fn want_more(&mut self, run_blocks: u64) {
         self.wanted = if self.placement.uses_fragments { LONG_BLOCKS } else { run_blocks };
     }
 
-    /// The next extent, of `room` more that the merge can have, and how much of it counts.
+    /// Finds the next extent, with at most `room` extents left to allocate. Returns the free
+    /// extent, the part to allocate, and the number of blocks that count towards `wanted`.
     fn find(
         &self,
         room: u64,
@@ -132,7 +131,7 @@ impl Taken {
             return Ok(None);
         }
         if !self.placement.uses_fragments {
-            // Pieces of one size: the last would be too short to be of use.
+            // Equal pieces avoid a last one that is too short to use.
             let pieces = self.wanted.div_ceil(run_blocks).clamp(1, room);
             let piece = self.wanted.div_ceil(pieces).min(most);
             let found = find_for_run(piece, trees, cache, cx.pins)?;
@@ -149,14 +148,14 @@ impl Taken {
         let Some(whole) = trees.free.find(least.min(most), cache, cx.pins)? else {
             return Ok(None);
         };
-        // A run of no more than this length can be moved into fragments by a later merge.
+        // A run of at most this length can be moved into fragments by a later compaction.
         let (part, _) = whole.split(least.max(all.min(2 * LONG_BLOCKS)).min(most));
         let items = part.len().saturating_sub(overhead(part.len()));
         Ok((items > 0).then_some((whole, part, items)))
     }
 
-    /// Takes one extent, and a number for the run that it is for. `inputs` runs are merged. Whether
-    /// that was all.
+    /// Allocates one extent and its run id, for a compaction of `inputs` runs. Returns whether the
+    /// allocation is complete.
     pub(in crate::server) fn take(
         &mut self,
         holder: Holder,
@@ -168,7 +167,7 @@ impl Taken {
         let (whole, part, counted) = self.find(room, run_blocks, cx)?.ok_or(Error::NoSpace)?;
         let mut taken = self.extents.clone();
         let at = taken.partition_point(|other| other.start() < part.start());
-        taken.insert(at, part).expect("there is room");
+        taken.insert(at, part).expect("capacity was checked");
         {
             let mut edits = cx.store.edits();
             edits.take(whole, part);
@@ -180,14 +179,14 @@ impl Taken {
         let trees = &mut cx.store.trees;
         trees.cursor = part.end();
         self.extents = taken;
-        self.grants.push((trees.next_run, part)).expect("as many as were taken");
+        self.grants.push((trees.next_run, part)).expect("one grant per extent");
         trees.next_run = trees.next_run.next();
         self.wanted = self.wanted.saturating_sub(counted);
         Ok(self.wanted == 0 || room == 1)
     }
 }
 
-/// What of these grants isn't part of a run that was made.
+/// The parts of `grants` that no output uses.
 pub(in crate::server) fn unused(
     grants: &[(RunId, Extent)],
     outputs: &[Run],
@@ -200,7 +199,7 @@ pub(in crate::server) fn unused(
     })
 }
 
-/// Ends a merge in one plan: makes its change, frees what is left, and its list is no more.
+/// Ends a compaction in one plan: applies `change`, frees `left`, and deletes the holder's list.
 pub(in crate::server) fn end_merge(
     change: &Change<'_>,
     holder: Holder,
@@ -209,7 +208,7 @@ pub(in crate::server) fn end_merge(
 ) -> Result<(), Stop> {
     let commit = cx.commit();
     if !left.is_sorted_by(|a, b| a.end() <= b.start()) {
-        // Two runs of the manifest stand in one place.
+        // Two runs of the manifest overlap on the device.
         let blkno = cx.store.trees.manifest.root().node.blkno();
         return Err(Error::Corrupt { blkno, what: Corruption::Mismatch }.into());
     }
@@ -226,7 +225,7 @@ pub(in crate::server) fn end_merge(
     Ok(())
 }
 
-/// Frees what a client has for this compaction, of which nothing has come. Whether it had anything.
+/// Frees the space of a client's job that produced no result. Returns whether there was any.
 pub(in crate::server) fn give_back(
     client: ClientId,
     place: u8,
@@ -243,7 +242,7 @@ pub(in crate::server) fn give_back(
     Ok(true)
 }
 
-/// The most blocks that index and filter take of a run of this length.
+/// The maximum number of index and filter blocks in a run of this length.
 fn overhead(blocks: u64) -> u64 {
     2 + blocks / 24
 }

@@ -1,23 +1,21 @@
-//! Locks as the server node sees to them: messages between the sessions and the lock server.
+//! Cluster locks: passes messages between the sessions and the lock server.
 //!
 //! ```text
-//!   LockAsk taken --> lock server --> LockTell, one for each revoke and grant, as the window lets
-//!     | answered at once                       a grant with the newest confirmed manifest root
-//!     | a refusal that finds the window full waits here, and so does the answer
+//!   lock request --> lock server --> a notification for each revoke and grant, window permitting
+//!     | answered at once                       a grant has the newest confirmed manifest root
+//!     | if the window is full, a refusal is queued here, and so is the answer
 //!
-//!   welcome --> Recover from the first key --> batches --> an empty one: the client is served
+//!   welcome --> Recover from the first key --> batches --> an empty batch: the client is served
 //! ```
 //!
 //! # Invariants
 //!
-//! * Every client is asked what it holds once in each term, before it is told anything else about
-//!   locks. One whose record was made in this term holds nothing.
-//! * The root that a grant carries is confirmed, and no older than any that was answered before the
-//!   grant: it shows all that was committed under the lock.
-//! * Refusals that wait are at most as many as the clients' windows let in, for each of them keeps
-//!   the request unanswered that it refuses.
-//!
-//! What this module deliberately doesn't know: who may have which lock.
+//! * Once in each term, every client is asked for the locks that it holds, before it gets any other
+//!   lock message. A client whose record was created in this term holds none.
+//! * The root in a grant is confirmed, and no older than any root answered before the grant. It
+//!   therefore includes everything committed under the lock.
+//! * `refused_len` is bounded by the clients' windows, because each queued refusal keeps its
+//!   request unanswered.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
@@ -43,7 +41,7 @@ use outrider_hal::{Instant, StreamId};
 /// Units of the lock server's work in a step.
 const LOCK_STEPS: u32 = 256;
 
-/// A client did what none does that keeps to the protocol.
+/// A protocol violation by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) struct Breach;
 
@@ -52,31 +50,31 @@ pub(in crate::server) struct Breach;
 struct Refused {
     session: SessionId,
     ticket: Ticket,
-    tell: ToClient,
+    message: ToClient,
 }
 
-/// The lock server, and what waits for windows.
-pub(in crate::server) struct Locks<'m> {
+/// The lock server, and the refusals that wait for a window.
+pub(in crate::server) struct ClusterLocks<'m> {
     pub(in crate::server) server: LockServer<'m>,
     refused: &'m mut [Option<Refused>],
     refused_len: usize,
 }
 
-impl<'m> Locks<'m> {
+impl<'m> ClusterLocks<'m> {
     pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         limits: &Limits,
         clients_max: u16,
         asks_max: u16,
-    ) -> Result<Locks<'m>, ArenaFull> {
-        Ok(Locks {
+    ) -> Result<ClusterLocks<'m>, ArenaFull> {
+        Ok(ClusterLocks {
             server: LockServer::carve(arena, limits)?,
             refused: arena.slice(u32::from(clients_max) * u32::from(asks_max), |_| None)?,
             refused_len: 0,
         })
     }
 
-    /// The term is over.
+    /// Drops all state at the end of a term.
     pub(in crate::server) fn reset(&mut self) {
         self.server.reset();
         self.refused_len = 0;
@@ -90,20 +88,20 @@ impl<'m> Locks<'m> {
 }
 
 impl Server<'_> {
-    /// All records have been read: recovery begins.
+    /// Begins lock recovery, after all client records have been loaded.
     pub(in crate::server) fn start_locks(&mut self, now: Instant) {
         for member in self.office.members.all().iter().filter(|member| !member.is_ghost_over) {
             let recorded = self.office.locks.server.record(member.client);
-            recorded.expect("there is room for all with a record");
+            recorded.expect("the lock server has an entry for every record");
         }
         self.office.locks.server.start();
         for at in 0..self.office.members.all().len() {
             let Member { client, standing, is_ghost_over, has_journal, .. } =
                 self.office.members.all()[at];
-            // Its journal may have changes under any lock: recovery lasts until they are recorded.
+            // Its journal may have changes under any lock, so recovery lasts until the replay ends.
             let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
             if standing == Standing::Evicting && !is_ghost_over && is_replayed {
-                // That it was is durable; what it held is not known any more.
+                // The eviction is durable, but the locks that it held are no longer known.
                 self.office.locks.server.evict(client);
                 let until = self.timers.after(now, Timer::Ghost);
                 self.office.members.all_mut()[at].ghost_until = Some(until);
@@ -111,7 +109,7 @@ impl Server<'_> {
         }
     }
 
-    /// Admits a client that may come in. Who can't has been told why.
+    /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(in crate::server) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
         if !self.sessions.has(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
@@ -119,13 +117,13 @@ impl Server<'_> {
         let greeted = self.office.locks.server.handle_greeting(client);
         match greeted {
             Ok(()) => drop(self.sessions.admit(now, stream, client)),
-            // What others have left behind is being cleared away.
+            // The locks of departed clients are still being released.
             Err(GreetingError::Full) => self.sessions.refuse(now, stream, ErrorCode::Busy),
             Err(GreetingError::Gone) => self.sessions.refuse(now, stream, ErrorCode::Evicted),
         }
     }
 
-    /// A client's message about a lock was taken.
+    /// Handles a client's lock request or release.
     pub(in crate::server) fn on_lock_ask(
         &mut self,
         now: Instant,
@@ -137,17 +135,17 @@ impl Server<'_> {
         let message = ToServer::parse(record).map_err(|_| Breach)?;
         self.trace_lock_received(now, client, &message);
         let refusal = self.office.locks.server.handle_message(now, client, &message);
-        if let Some(tell) = refusal.map_err(|_| Breach)? {
-            self.office.locks.refuse_later(Refused { session, ticket, tell });
+        if let Some(message) = refusal.map_err(|_| Breach)? {
+            self.office.locks.refuse_later(Refused { session, ticket, message });
         } else {
             let done = Outcome::Done(ServerAnswer::LockAsk);
-            // The session is there: its message was just taken.
+            // The session exists: its message was just received.
             let _ = self.sessions.answer(session, ticket, &done);
         }
         Ok(())
     }
 
-    /// A client has answered what it holds.
+    /// Handles a batch of the locks that a client reports during recovery.
     pub(in crate::server) fn on_held(
         &mut self,
         now: Instant,
@@ -162,7 +160,7 @@ impl Server<'_> {
         self.office.locks.server.handle_batch(now, client, held).map_err(|_| Breach)
     }
 
-    /// Moves the lock server on, and sends what it has to say.
+    /// Steps the lock server and sends its messages.
     pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
         let more = self.office.locks.server.step(now, LOCK_STEPS);
         self.send_refusals();
@@ -175,19 +173,19 @@ impl Server<'_> {
                 self.office.members.all_mut()[at].asked_held = asked;
             }
             if !is_new || self.office.members.all()[at].asked_held {
-                self.tell(session, client);
+                self.notify(session, client);
             }
         }
         more
     }
 
-    /// Sends a client what the lock server has for it, as the windows let it.
-    fn tell(&mut self, session: SessionId, client: ClientId) {
+    /// Sends a client its pending lock messages, as far as the windows allow.
+    fn notify(&mut self, session: SessionId, client: ClientId) {
         let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
         while can(self, Kind::LockTell) && can(self, Kind::Recover) {
             let Some(message) = self.office.locks.server.poll_message(client) else { return };
             let sent = self.send(session, &message);
-            assert!(sent, "there was room");
+            assert!(sent, "the window was checked");
         }
     }
 
@@ -201,7 +199,7 @@ impl Server<'_> {
                 ServerRequest::LockTell(LockTell { lock, root: None })
             }
             (ToClient::Grant { .. } | ToClient::Revoke { .. } | ToClient::Refuse { .. }, None) => {
-                unreachable!("these are records")
+                unreachable!("these messages have a lock record")
             }
         };
         let is_sent = self.sessions.request(session, &request).is_ok();
@@ -215,9 +213,9 @@ impl Server<'_> {
         let mut kept = 0;
         for at in 0..self.office.locks.refused_len {
             let Some(refused) = self.office.locks.refused[at] else { continue };
-            let Refused { session, ticket, tell } = refused;
-            let gone = self.sessions.client(session).is_none();
-            if gone || self.send(session, &tell) {
+            let Refused { session, ticket, message } = refused;
+            let is_closed = self.sessions.client(session).is_none();
+            if is_closed || self.send(session, &message) {
                 let done = Outcome::Done(ServerAnswer::LockAsk);
                 let _ = self.sessions.answer(session, ticket, &done);
             } else {
@@ -229,7 +227,7 @@ impl Server<'_> {
     }
 }
 
-/// What a client says that it holds.
+/// Parses the locks that a client reports during recovery.
 pub(in crate::server) fn parse_held(
     answer: &Outcome<ClientAnswer<'_>>,
 ) -> Result<Vec<Held, HELD_LOCKS_MAX>, Breach> {

@@ -1,12 +1,12 @@
-//! File locks as the server node sees to them: messages between the sessions and the lock table.
+//! File locks: passes messages between the sessions and the file lock table.
 //!
 //! # Invariants
 //!
-//! * Nothing is decided before each client that was mounted when the term began has said what its
-//!   programs hold, or is known to hold nothing: it speaks no file locks, has left, or its eviction
-//!   is durable.
-//! * What an evicted client's programs held is free when the eviction is durable, as its cluster
-//!   locks are. What they may still write in place stays locked by those.
+//! * No request is decided until every client that was mounted at the start of the term has
+//!   reported its programs' locks, or is known to hold none: it lacks the feature, has left, or is
+//!   durably evicted (`owes_file_locks` is false for all).
+//! * An evicted client's file locks are released when the eviction is durable, like its cluster
+//!   locks. Its retained cluster locks protect the ranges that it may still overwrite.
 
 use super::cluster_locks::Breach;
 use crate::file_locks::server::Violation;
@@ -23,18 +23,19 @@ use crate::server::clients::members::Standing;
 use crate::server::{Server, ServerEvent};
 use heapless::Vec;
 
-/// Messages of one request.
+/// The messages of one request.
 pub(in crate::server) type Records = Vec<FileLockRecord, FILE_LOCKS_MAX>;
 
 impl Server<'_> {
-    /// All records have been read: who is mounted may hold something.
+    /// Begins recovery after all client records have been loaded: any mounted client may hold
+    /// locks.
     pub(in crate::server) fn start_file_locks(&mut self) {
         for member in self.office.members.all_mut() {
             member.owes_file_locks = member.standing == Standing::Mounted;
         }
     }
 
-    /// A client's messages were taken.
+    /// Handles a client's batch of file lock messages.
     pub(in crate::server) fn on_file_locks(
         &mut self,
         session: SessionId,
@@ -42,7 +43,7 @@ impl Server<'_> {
         client: ClientId,
         asked: &Records,
     ) -> Result<(), Breach> {
-        let mut told = Records::new();
+        let mut outgoing = Records::new();
         for record in asked {
             let message = Message::parse(record).map_err(|_| Breach)?;
             let answer = self.office.file_locks.handle(client, &message);
@@ -53,16 +54,19 @@ impl Server<'_> {
             if message.what == Ask::Reported {
                 self.owes_no_file_locks(client);
             }
-            told.push(answer.emit()).map_err(|_| Breach)?;
+            outgoing.push(answer.emit()).map_err(|_| Breach)?;
         }
-        let told = FileLockList::new(&told).map_err(|_| Breach)?;
-        // The session is there: its message was just taken.
-        let _ =
-            self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::FileLocks(told)));
+        let outgoing = FileLockList::new(&outgoing).map_err(|_| Breach)?;
+        // The session exists: its message was just received.
+        let _ = self.sessions.answer(
+            session,
+            ticket,
+            &Outcome::Done(ServerAnswer::FileLocks(outgoing)),
+        );
         Ok(())
     }
 
-    /// Answers who has locked a file, and who waits; `Busy` until all mounts have said.
+    /// Answers with the holders and waiters of a file's locks; `Busy` during recovery.
     pub(in crate::server) fn report_holders(
         &mut self,
         session: SessionId,
@@ -78,24 +82,24 @@ impl Server<'_> {
         let skip = usize::try_from(asked.skip.get()).unwrap_or(usize::MAX);
         let holders = locks.holders(ino, skip).take(FILE_LOCKS_MAX);
         let records: Records = holders.map(|holder| holder.emit()).collect();
-        let list = FileLockList::new(&records).expect("its end is said");
+        let list = FileLockList::new(&records).expect("the server built this list");
         let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Holders(list)));
     }
 
-    /// It is known what a client's programs hold.
+    /// Marks a client's file locks as recovered.
     pub(in crate::server) fn owes_no_file_locks(&mut self, client: ClientId) {
         if let Some(member) = self.office.members.find(client) {
             member.owes_file_locks = false;
         }
     }
 
-    /// A client has gone for good, and what its programs held.
+    /// Releases the file locks of a client that has left or is evicted.
     pub(in crate::server) fn free_file_locks(&mut self, client: ClientId) {
         self.owes_no_file_locks(client);
         self.office.file_locks.forget(client);
     }
 
-    /// Decides what could not be decided before, and tells clients what follows.
+    /// Decides pending requests and notifies their clients.
     pub(in crate::server) fn step_file_locks(&mut self) -> More {
         let locks = &mut self.office.file_locks;
         let owes = self.office.members.all().iter().any(|member| member.owes_file_locks);
@@ -116,15 +120,15 @@ impl Server<'_> {
             if self.sessions.can_request(session, Kind::FileLockTell).is_err() {
                 continue;
             }
-            let mut told = Records::new();
-            while !told.is_full()
+            let mut outgoing = Records::new();
+            while !outgoing.is_full()
                 && let Some(message) = self.office.file_locks.poll_message(client)
             {
-                let _ = told.push(message.emit());
+                let _ = outgoing.push(message.emit());
             }
-            if let Ok(told) = FileLockList::new(&told) {
-                let sent = self.sessions.request(session, &ServerRequest::FileLockTell(told));
-                assert!(sent.is_ok(), "there was room");
+            if let Ok(outgoing) = FileLockList::new(&outgoing) {
+                let sent = self.sessions.request(session, &ServerRequest::FileLockTell(outgoing));
+                assert!(sent.is_ok(), "the window was checked");
             }
         }
     }

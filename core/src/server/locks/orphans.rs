@@ -1,27 +1,26 @@
-//! The question which nameless inodes nobody uses: one client asks, all others are asked.
+//! The orphan query: one client asks which unlinked inodes are unused, and the leader asks all
+//! other clients.
 //!
 //! ```text
-//!   asker --Orphans--> server --InUse--> each other mounted client
-//!     <-- those that none of them uses --  <-- those that it uses
+//!   requester --Orphans--> server --InUse--> each other mounted client
+//!     <-- inodes that no client uses --  <-- inodes that it uses
 //! ```
 //!
 //! # Invariants
 //!
-//! * An inode is called unused only if every client that is mounted, but the asker, has said so
-//!   after the question came, and locks were recovered by then. Uses of a nameless inode only ever
-//!   end, so it stays unused.
-//! * Whoever can't be asked now, or goes before it has answered, makes the question fail: it is
-//!   asked again later. One question is under way at a time.
+//! * An inode is reported as unused only if lock recovery was complete when the query arrived, and
+//!   every mounted client except the requester has since reported that it does not use the inode.
+//!   An unlinked inode cannot gain users, so it stays unused.
+//! * The query fails if a client cannot be asked, or disconnects before it answers; the requester
+//!   retries later. At most one query is in progress.
 //!
-//! An evicted client is not asked: it was told that its files are gone, or will be.
+//! An evicted client is not asked: its open files have failed, or will.
 //!
-//! A leader that was paused, and doesn't know that it has a successor, may still answer. Then all
-//! its clients have been paused as well: whoever has gone over to the successor can't be asked
-//! here. Nor has a client that only the successor knows come to use the inode: the asker saw it
-//! without a name in a root of this leader, or an earlier one, and nothing without a name can be
-//! opened. What the asker then does needs a commit, which only the successor can make.
-//!
-//! What this module deliberately doesn't know: what an inode is.
+//! A paused leader that does not know of its successor may still answer. In that case all its
+//! clients were paused too, since a client that has moved to the successor cannot be asked here. A
+//! client that only the successor knows cannot be using the inode either: the requester saw it
+//! unlinked in a root of this or an earlier leader, and an unlinked inode cannot be opened. The
+//! requester's deletion needs a commit, which only the successor can make.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::{INOS_MAX, InoSet, Inos, Outcome, ServerAnswer, ServerRequest};
@@ -33,18 +32,18 @@ use crate::server::clients::members::{Member, Standing};
 use heapless::Vec;
 use zerocopy::little_endian::U64;
 
-/// The question under way.
-struct Question {
+/// The query in progress.
+struct Query {
     session: SessionId,
     ticket: Ticket,
     all: InoSet,
     used: InoSet,
 }
 
-/// Questions about nameless inodes.
+/// The state of the orphan query.
 pub(in crate::server) struct Orphans<'m> {
-    question: Option<Question>,
-    /// Who has still to answer.
+    query: Option<Query>,
+    /// The requests whose answers are outstanding.
     asked: &'m mut [Option<(SessionId, RequestId)>],
 }
 
@@ -53,18 +52,18 @@ impl<'m> Orphans<'m> {
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<Orphans<'m>, ArenaFull> {
-        Ok(Orphans { question: None, asked: arena.slice(clients, |_| None)? })
+        Ok(Orphans { query: None, asked: arena.slice(clients, |_| None)? })
     }
 
-    /// The term is over, or the question is.
+    /// Clears the state at the end of a query or a term.
     pub(in crate::server) fn reset(&mut self) {
-        self.question = None;
+        self.query = None;
         self.asked.fill(None);
     }
 }
 
 impl Server<'_> {
-    /// A client's question was taken.
+    /// Handles a client's query.
     pub(in crate::server) fn on_orphans(
         &mut self,
         session: SessionId,
@@ -73,7 +72,7 @@ impl Server<'_> {
     ) {
         let inos = Inos::new(inos).expect("it was parsed");
         let is_early = self.office.locks.server.is_recovering() || !self.can_ask_all(session);
-        if self.office.orphans.question.is_some()
+        if self.office.orphans.query.is_some()
             || is_early && !is_active(Mutant::OrphansBeforeRecovery)
         {
             let busy = Outcome::Failed(ErrorCode::Busy, None);
@@ -84,37 +83,37 @@ impl Server<'_> {
             let other = self.other(at, session);
             self.office.orphans.asked[at] = other.map(|other| {
                 let name = self.sessions.request(other, &ServerRequest::InUse(inos));
-                (other, name.expect("room was looked for"))
+                (other, name.expect("the window was checked"))
             });
         }
         let (all, used) = (inos.all(), InoSet::default());
-        self.office.orphans.question = Some(Question { session, ticket, all, used });
+        self.office.orphans.query = Some(Query { session, ticket, all, used });
     }
 
-    /// The session of a mounted client that is not the asker.
-    fn other(&self, at: usize, asker: SessionId) -> Option<SessionId> {
+    /// The session of the member at index `at`, if it is mounted and not the requester.
+    fn other(&self, at: usize, requester: SessionId) -> Option<SessionId> {
         let member = self.office.members.all().get(at)?;
         let asked = member.standing == Standing::Mounted;
         self.sessions.find(member.client).filter(|session| {
             let here = !is_active(Mutant::OrphansBeforeRecovery) || self.sessions.is_up(*session);
-            asked && here && *session != asker
+            asked && here && *session != requester
         })
     }
 
-    fn can_ask_all(&self, asker: SessionId) -> bool {
+    fn can_ask_all(&self, requester: SessionId) -> bool {
         let can_ask = |member: &Member| match member.standing {
-            // It is not mounted yet, or any more.
+            // The client is not mounted yet, or no longer.
             Standing::Greeting | Standing::Leaving | Standing::Evicted => true,
             Standing::Evicting => false,
             Standing::Mounted => self.sessions.find(member.client).is_some_and(|session| {
                 let asks = self.sessions.can_request(session, Kind::InUse).is_ok();
-                session == asker || self.sessions.is_up(session) && asks
+                session == requester || self.sessions.is_up(session) && asks
             }),
         };
         self.office.members.all().iter().all(can_ask)
     }
 
-    /// A client has said which of them it uses.
+    /// Handles a client's list of the inodes that it uses. `None` counts as all of them.
     pub(in crate::server) fn on_in_use(
         &mut self,
         session: SessionId,
@@ -123,20 +122,20 @@ impl Server<'_> {
     ) {
         let asked =
             self.office.orphans.asked.iter_mut().find(|asked| **asked == Some((session, name)));
-        // Of a question that has failed, nobody waits for the answer.
-        let (Some(asked), Some(question)) = (asked, &mut self.office.orphans.question) else {
+        // Ignores a late answer to a query that has failed.
+        let (Some(asked), Some(query)) = (asked, &mut self.office.orphans.query) else {
             return;
         };
         *asked = None;
         match used {
-            Some(used) => question.used = question.used.union(used),
-            None => question.used = question.all,
+            Some(used) => query.used = query.used.union(used),
+            None => query.used = query.all,
         }
     }
 
-    /// Answers the question when it can be.
+    /// Answers the query once it is complete or has failed.
     pub(in crate::server) fn step_orphans(&mut self) {
-        let Some(Question { session, ticket, all, used }) = &self.office.orphans.question else {
+        let Some(Query { session, ticket, all, used }) = &self.office.orphans.query else {
             return;
         };
         let waiting = self.office.orphans.asked.iter().flatten();
@@ -150,7 +149,7 @@ impl Server<'_> {
             (false, false) => Outcome::Done(ServerAnswer::Orphans(all.without(*used))),
             (true, false) => return,
         };
-        // Who has gone meanwhile has nobody who waits.
+        // The requester may have disconnected.
         let _ = self.sessions.answer(*session, *ticket, &outcome);
         self.office.orphans.reset();
     }

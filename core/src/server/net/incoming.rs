@@ -1,14 +1,13 @@
-//! What comes in over connections: greetings, requests and answers, and what each begins.
+//! Dispatch of incoming greetings, requests and answers.
 //!
 //! # Invariants
 //!
-//! * Nothing is taken from a client unless the voter says that the server may act.
-//! * What is about what is in memory is answered at once. What reads or changes the trees becomes a
-//!   request in the [table](crate::server::request::table), which [runs](crate::server::request::execute) in its turn.
-//! * A message is taken off its session when it is clear what becomes of it: a mount sends it again
-//!   to the next server, unless it was answered.
-//!
-//! What this module deliberately doesn't know: what a request does.
+//! * No message is taken from a client unless `voter.may_act` holds.
+//! * A query about in-memory state is answered at once. A message that reads or changes the trees
+//!   becomes a request in the [table](crate::server::request::table), and is
+//!   [executed](crate::server::request::execute) in order.
+//! * A message is removed from its session once its handling is decided. The client resends it to
+//!   the next leader unless it was answered.
 
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
@@ -29,7 +28,7 @@ use heapless::Vec;
 use outrider_hal::{Instant, StreamId};
 
 impl Server<'_> {
-    /// Takes in what has come, as far as it may.
+    /// Processes received messages, unless the leader's lease has expired.
     pub(in crate::server) fn step_sessions(&mut self, now: Instant) {
         self.sessions.step(now);
         if self.serving().is_some() && !self.voter.may_act(now) {
@@ -86,20 +85,20 @@ impl Server<'_> {
                 }
             }
             Role::Status => {
-                // If there is no room, the guest was told.
+                // If the limit is reached, the connection has been refused with a reason.
                 let _ = self.sessions.admit_guest(now, stream);
             }
         }
     }
 
-    /// A mount wants to be served: one that is known is, a new one is recorded first.
+    /// Handles a client's greeting. A known client is admitted; a new one gets a record first.
     fn greet(
         &mut self,
         now: Instant,
         stream: StreamId,
         greeting: &Greeting,
     ) -> Result<(), ErrorCode> {
-        // A later leader has welcomed it: what is recorded of it now isn't known here.
+        // A later leader has welcomed the client, so this leader's record of it is stale.
         if self.serving().is_none_or(|term| greeting.term > term) {
             return Err(ErrorCode::Stale);
         }
@@ -110,7 +109,7 @@ impl Server<'_> {
         let known = self.office.members.all().iter().find(is_it).copied();
         let Some(Member { client, nonce, standing, .. }) = known else {
             return match greeting.client {
-                // Its farewell was carried out, and the answer lost.
+                // Its farewell was executed, but the answer was lost.
                 Some(client) if greeting.farewell => {
                     let _ = self.sessions.admit(now, stream, client);
                     Ok(())
@@ -125,7 +124,7 @@ impl Server<'_> {
         match standing {
             Standing::Greeting | Standing::Leaving | Standing::Evicting => Err(ErrorCode::Busy),
             Standing::Evicted if greeting.farewell => {
-                // It has stopped, and says so: the proof that its quarantine waits for.
+                // The client reports that it has stopped, which ends its quarantine.
                 let _ = self.sessions.admit(now, stream, client);
                 Ok(())
             }
@@ -137,7 +136,7 @@ impl Server<'_> {
         }
     }
 
-    /// Begins to record a new client, unless that is under way.
+    /// Begins to create the record of a new client, unless that is already in progress.
     fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
         let is_pending = self.office.table.slots.iter().any(|slot| {
             slot.stage != Stage::Free
@@ -151,7 +150,7 @@ impl Server<'_> {
         self.office.table.begin(work, client).map(drop)
     }
 
-    /// Takes the message at the head of a session.
+    /// Dispatches the message at the head of a session.
     fn on_message(&mut self, now: Instant, session: SessionId) {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
         let known = self.office.members.find(client).copied();
@@ -174,7 +173,7 @@ impl Server<'_> {
             {
                 Outcome::Failed(ErrorCode::Evicted, None)
             }
-            // These become requests.
+            // These become requests in the table.
             ClientRequest::Transaction(request) => {
                 let (work, number) = (Work::Transaction { seq_next: Seq(0) }, request.number);
                 return self.begin_request(now, session, work, number);
@@ -193,7 +192,7 @@ impl Server<'_> {
             ClientRequest::Farewell if known.is_some() => {
                 return self.begin_request(now, session, Work::Farewell, 0);
             }
-            // These are answered when they can be.
+            // These are answered by their handlers, possibly later.
             ClientRequest::LockAsk(record) => {
                 let Some(ticket) = self.take(now, session) else { return };
                 if self.on_lock_ask(now, session, ticket, client, &record) == Err(Breach) {
@@ -202,7 +201,7 @@ impl Server<'_> {
                 return;
             }
             ClientRequest::FileLocks(asked) => {
-                let asked = Vec::from_slice(asked.records()).expect("as many as fit");
+                let asked = Vec::from_slice(asked.records()).expect("bounded by the message");
                 let Some(ticket) = self.take(now, session) else { return };
                 if self.on_file_locks(session, ticket, client, &asked) == Err(Breach) {
                     self.begin_eviction(client);
@@ -210,7 +209,7 @@ impl Server<'_> {
                 return;
             }
             ClientRequest::Orphans(inos) => {
-                let inos = Vec::from_slice(inos.records()).expect("as many as fit");
+                let inos = Vec::from_slice(inos.records()).expect("bounded by the message");
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_orphans(session, ticket, &inos);
             }
@@ -218,9 +217,9 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_pin(now, session, ticket, &request);
             }
-            ClientRequest::Fence(gone) => {
+            ClientRequest::Fence(request) => {
                 let Some(ticket) = self.take(now, session) else { return };
-                return self.on_fence_word(session, ticket, &gone);
+                return self.on_fence_word(session, ticket, &request);
             }
             ClientRequest::Clients(from) => {
                 let Some(ticket) = self.take(now, session) else { return };
@@ -238,7 +237,7 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.report_holders(session, ticket, &asked);
             }
-            // And these at once.
+            // These are answered at once.
             ClientRequest::Introduce(card) => {
                 self.office.cards.keep(now, client, &card, &self.office.members);
                 Outcome::Done(ServerAnswer::Introduce)
@@ -251,14 +250,14 @@ impl Server<'_> {
         self.answer_head(now, session, &answer);
     }
 
-    /// Takes the message at the head of a session off it. It is answered in this term or never.
+    /// Removes the message at the head of a session. It is answered in this term or never.
     fn take(&mut self, now: Instant, session: SessionId) -> Option<Ticket> {
         let ticket = self.sessions.take(now, session)?;
         self.sessions.recorded(session, ticket);
         Some(ticket)
     }
 
-    /// Answers the message at the head of a session, of which nothing is to be done.
+    /// Answers the message at the head of a session, which needs no further work.
     fn answer_head(
         &mut self,
         now: Instant,
@@ -266,12 +265,12 @@ impl Server<'_> {
         answer: &Outcome<ServerAnswer<'_>>,
     ) {
         let Some(ticket) = self.sessions.take(now, session) else { return };
-        // The session is there: its message was just taken.
+        // The session exists: its message was just received.
         let _ = self.sessions.answer(session, ticket, answer);
     }
 
-    /// The message at the head of a session, to which its client has given this number, becomes a
-    /// request.
+    /// Turns the message at the head of a session into a request. `number` is the client's number
+    /// for it.
     fn begin_request(&mut self, now: Instant, session: SessionId, work: Work, number: u64) {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
         let leaves = matches!(work, Work::Farewell);
@@ -289,7 +288,7 @@ impl Server<'_> {
             (slot.payload_len, slot.number) = (emitter.used(), number);
         }
         let Some(ticket) = self.sessions.take(now, session) else { return };
-        // It is sent again to the next server, so it need not be to this one.
+        // The client resends it to the next leader, and need not resend it to this one.
         self.sessions.recorded(session, ticket);
         slot.asked = Some((session, ticket));
         self.trace_work(now, index, WorkStep::Queued);
@@ -309,7 +308,7 @@ impl Server<'_> {
         })
     }
 
-    /// Takes a client's answer at the head of a session.
+    /// Handles a client's answer at the head of a session.
     fn on_answer(&mut self, now: Instant, session: SessionId, client: ClientId) {
         let Some(Incoming::Answer(name, outcome)) = self.sessions.head(session) else { return };
         let (error, held) = (outcome.error(), parse_held(&outcome));
@@ -320,7 +319,7 @@ impl Server<'_> {
             Outcome::Done(_) | Outcome::Failed(..) => {}
         }
         let Some(ticket) = self.take(now, session) else { return };
-        let kept = match ticket.kind() {
+        let result = match ticket.kind() {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
             Kind::LockTell | Kind::FileLockTell if error.is_some() => Err(Breach),
             Kind::InUse => {
@@ -336,10 +335,10 @@ impl Server<'_> {
                 Ok(())
             }
             Kind::LockTell | Kind::FileLockTell => Ok(()),
-            // A server asks nothing else.
+            // The server sends no other requests.
             _ => Err(Breach),
         };
-        if kept == Err(Breach) {
+        if result == Err(Breach) {
             self.begin_eviction(client);
         }
     }

@@ -1,32 +1,29 @@
-//! Letting go of the slot when nobody needs this server any more: what the server beside a mount
-//! does when that has left.
+//! Graceful release of the slot once no client needs this server. An embedded server does this
+//! after its own mount has left.
 //!
 //! ```text
-//!            serves nobody, or another would lead
+//!            no clients, or a successor exists
 //!   leave() ------------------------------------------------------------> stop()
 //!      |                                                                    ^
-//!      | it leads, serves mounts, and nobody else would   another would     |
+//!      | leader with clients, and no successor         a successor appears  |
 //!      +--------------------------------------> stays ----------------------+
 //! ```
 //!
-//! Another *would lead* if it writes and isn't leaving itself. A server says in its quorum block
-//! that it is leaving, waits until that is durable, and only then reads the other voters' blocks.
-//! Of several that leave in the same moment, whoever reads last sees all others leaving. If
+//! A *successor* is another voter that writes heartbeats and is not leaving. A server announces in
+//! its quorum block that it is leaving, waits until that is durable, and only then reads the other
+//! voters' blocks. If several leave at once, the last to read sees that all others are leaving:
 //!
-//! * it leads: then it stays as long as it serves mounts, and takes back that it is leaving, so
-//!   that the others may go;
-//! * it doesn't: then it waits until one of the others stays, or all are gone, so that it leads and
-//!   knows whom it serves.
+//! * If it is the leader, it stays while it has clients. It withdraws its announcement so that the
+//!   others can stop.
+//! * If it is a standby, it waits until another server stays, or until all have stopped and it
+//!   becomes the leader, which knows the clients.
 //!
 //! # Invariants
 //!
-//! * A server that leaves stops only when it serves nobody, or when a reading after its
-//!   announcement shows another that writes and had not announced the same by then; that one will
-//!   see this announcement.
-//! * Whoever has not begun to vote stops at once, and whoever doesn't come to lead after a bounded
-//!   time: it is of no use.
-//!
-//! What this module deliberately doesn't know: why it is to leave.
+//! * A leaving server stops only if it has no clients, or if a scan after its announcement shows a
+//!   live voter that had not announced the same. That voter will see this announcement.
+//! * A server that has not joined the election stops at once. A standby that does not become the
+//!   leader stops after `Timer::Leave`.
 
 use crate::quorum::Role;
 use crate::server::Server;
@@ -34,48 +31,48 @@ use crate::server::timers::Timer;
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// Stops as soon as nobody needs this server. It [`is_over`](Self::is_over) then.
+    /// Stops the server as soon as no client needs it; see [`is_over`](Self::is_over).
     pub fn leave(&mut self, now: Instant) {
         if !core::mem::replace(&mut self.is_leaving, true) {
             self.timers.set(now, Timer::Leave);
         }
     }
 
-    /// Whether it was told to leave, and serves mounts that nobody else would.
+    /// Whether the server was asked to leave, but stays because its clients have no other server.
     #[must_use]
     pub fn stays(&self) -> bool {
         self.is_leaving && !self.is_stopping && self.is_needed()
     }
 
-    /// Whether mounts that have not left would find no server if this one stopped: it serves them,
-    /// and no other voter would lead.
+    /// Whether stopping would leave clients without a server: this one is the leader, has clients,
+    /// and has no successor.
     #[must_use]
     pub fn is_needed(&self) -> bool {
         self.serving().is_some() && self.has_mounts() && !self.voter.has_successor()
     }
 
-    /// Whether there are mounts that have not left, or not heard yet that they have.
+    /// Whether any client is still a member, or still connected.
     fn has_mounts(&self) -> bool {
         self.office.members.all().iter().any(|member| !member.is_out()) || self.connected() > 0
     }
 
-    /// Goes on leaving.
+    /// Advances the process of leaving.
     pub(in crate::server) fn step_leaving(&mut self, now: Instant) {
         if !self.is_leaving || self.is_stopping {
             return;
         }
         let serves = self.serving().is_some();
-        let nobody = serves && !self.has_mounts();
+        let has_no_clients = serves && !self.has_mounts();
         let begun = !matches!(self.voter.role(), Role::Starting);
         let useless = !serves && (!begun || self.timers.is_due(now, Timer::Leave));
         if serves {
-            // As long as it is of use, its patience begins anew.
+            // The timeout restarts for as long as the server leads.
             self.timers.set(now, Timer::Leave);
         }
-        // Whoever stays says so, that others may go.
+        // A server that stays withdraws its announcement, so that others can stop.
         self.voter.announce_leaving(!self.is_needed());
         let replaced = self.voter.has_looked_around() && self.voter.has_successor();
-        if nobody || useless || replaced {
+        if has_no_clients || useless || replaced {
             self.stop();
         }
     }

@@ -1,12 +1,11 @@
-//! Being heard: the endpoint, new connections, and how many mounts reach this voter.
+//! The listener: the endpoint, new connections, and the count of clients that can reach this
+//! server.
 //!
 //! # Invariants
 //!
-//! * A server listens from when its voter takes part until that ends, whether it leads or not. An
-//!   endpoint that can't be listened at is tried again after a pause.
-//! * A mount counts as reaching the voter if it is connected, or has knocked lately.
-//!
-//! What this module deliberately doesn't know: what is said over a connection.
+//! * The server listens for as long as its voter takes part in elections, as leader or standby. A
+//!   failure to listen is retried after a delay.
+//! * A client counts as reaching the server if it is connected or has recently sent a probe.
 
 use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::node::Action;
@@ -17,7 +16,7 @@ use blake2::{Blake2s256, Digest};
 use outrider_hal::{Instant, StreamId};
 
 impl<'m> Server<'m> {
-    /// Mounts that have knocked lately and are not connected.
+    /// The number of clients that have recently sent a probe and are not connected.
     pub(in crate::server) fn knocking(&self, now: Instant) -> usize {
         let is_connected = |nonce: &[u8; 16]| {
             let members = self.office.members.all().iter();
@@ -28,13 +27,13 @@ impl<'m> Server<'m> {
         self.knocks.recent(now).filter(|nonce| !is_connected(nonce)).count()
     }
 
-    /// Whether connections are accepted. While they should be and can't, it is tried again.
+    /// Whether the server accepts connections. A failure to listen is retried.
     #[must_use]
     pub fn is_listening(&self) -> bool {
         self.is_listening
     }
 
-    /// Whether it should be heard: its voter takes part.
+    /// Whether the server should listen: its voter takes part in elections.
     fn wants_to_listen(&self) -> bool {
         match self.voter.role() {
             Role::Following | Role::Standing(_) | Role::Leading(_) | Role::Draining(_) => {
@@ -44,7 +43,7 @@ impl<'m> Server<'m> {
         }
     }
 
-    /// What is to be done about the endpoint now.
+    /// Returns the action that starts or stops listening, if one is needed.
     pub(in crate::server) fn poll_listening(&mut self, now: Instant) -> Option<Action<'m>> {
         if !self.wants_to_listen() {
             self.timers.stop(Timer::Listen);
@@ -74,14 +73,14 @@ impl<'m> Server<'m> {
                 if !self.is_listening {
                     self.sessions.closed(stream);
                 }
-                // With so many to close, the peer is left to notice by itself.
+                // If the queue is full, the peer has to detect the dead connection by itself.
                 let _ = displaced.map(|stream| self.closes.push_back(stream));
             }
             Err(_) => drop(self.closes.push_back(stream)),
         }
     }
 
-    /// Bytes that nobody foresees, to challenge a client with.
+    /// Generates an unpredictable challenge for a client.
     fn draw(&mut self) -> [u8; RANDOM_BYTES] {
         self.draws += 1;
         let mut hash = Blake2s256::new();

@@ -1,15 +1,14 @@
-//! Which mounts have knocked, so that their number can stand in the voter's quorum block.
+//! Reachability probes: tracks the clients that probe this server, whose number the voter publishes
+//! in its quorum block.
 //!
 //! # Invariants
 //!
-//! * A mount counts once, by its nonce, however often it knocks, and for a bounded time after its
-//!   last knock.
-//! * As many are remembered as may be clients. When there are more, the one that was heard least
-//!   lately gives way.
-//! * A leader answers a knock when its quorum block has been written since. So who knocks, and
-//!   reads that block before and afterwards, knows whether the leader uses the same device.
-//!
-//! What this module deliberately doesn't know: who has a session.
+//! * A client counts once, by its nonce, however often it probes, until `lifetime` after its last
+//!   probe.
+//! * The table has one entry for each possible client. On overflow the least recently seen entry is
+//!   replaced.
+//! * A leader answers a probe only after a later write of its quorum block. A client that reads the
+//!   block before and after its probe therefore learns whether the leader uses the same device.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
@@ -18,60 +17,60 @@ use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::{Instant, StreamId};
 
-/// Knocks that wait for a write of the quorum block. One write is enough for all that have come
-/// before it.
+/// Capacity of the queue of probes that wait for a write of the quorum block. One write serves all
+/// probes that arrived before it.
 const WAITING: usize = 64;
 
-/// A mount that has knocked.
+/// A client that has sent a probe.
 #[derive(Debug, Clone, Copy)]
-struct Knocker {
+struct Prober {
     nonce: [u8; 16],
-    heard: Instant,
-    /// The term whose leader it has lost.
+    last_seen: Instant,
+    /// The term of the leader that it lost contact with.
     lost: Term,
 }
 
-/// The mounts that have knocked lately.
+/// The clients that have recently sent a probe.
 pub(in crate::server) struct Knocks<'m> {
-    knockers: &'m mut [Option<Knocker>],
+    probers: &'m mut [Option<Prober>],
     lifetime: Duration,
-    /// Those to be answered, and when, in order.
+    /// Unanswered probes in order of arrival, each with the write that it waits for.
     waiting: Deque<(StreamId, Writes), WAITING>,
 }
 
 impl<'m> Knocks<'m> {
-    /// Room for so many, each of which counts for so long.
+    /// Carves a table for `count` clients, each of which counts for `lifetime`.
     pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
         lifetime: Duration,
     ) -> Result<Knocks<'m>, ArenaFull> {
-        Ok(Knocks { knockers: arena.slice(count, |_| None)?, lifetime, waiting: Deque::new() })
+        Ok(Knocks { probers: arena.slice(count, |_| None)?, lifetime, waiting: Deque::new() })
     }
 
-    /// The mount of this nonce has knocked, as it has lost the leader of this term. Whether it has
-    /// just begun to: it may have lost another a moment ago.
+    /// Records a probe from the client with this nonce, which has lost the leader of term `lost`.
+    /// Returns true if the client has just started probing, or has since lost a later leader.
     pub(in crate::server) fn hear(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
         let lifetime = self.lifetime;
-        // Its own place, or an empty one, or that of whoever was heard least lately.
-        let place = self.knockers.iter_mut().min_by_key(|place| match place {
+        // Its own entry, or else a free one, or else the least recently seen.
+        let place = self.probers.iter_mut().min_by_key(|place| match place {
             Some(at) if at.nonce == nonce => (0, Instant::default()),
             None => (1, Instant::default()),
-            Some(at) => (2, at.heard),
+            Some(at) => (2, at.last_seen),
         });
         let Some(place) = place else { return true };
-        let before = place.replace(Knocker { nonce, heard: now, lost });
-        let goes_on =
-            |at: Knocker| at.nonce == nonce && at.lost >= lost && at.counts(now, lifetime);
-        !before.is_some_and(goes_on)
+        let before = place.replace(Prober { nonce, last_seen: now, lost });
+        let continues =
+            |at: Prober| at.nonce == nonce && at.lost >= lost && at.counts(now, lifetime);
+        !before.is_some_and(continues)
     }
 
-    /// This one is answered when that is written, if there is room for it.
+    /// Queues a probe to be answered after the write `until`. Returns false if the queue is full.
     pub(in crate::server) fn wait(&mut self, stream: StreamId, until: Writes) -> bool {
         self.waiting.push_back((stream, until)).is_ok()
     }
 
-    /// The next one to be answered.
+    /// Returns the next probe that can be answered.
     pub(in crate::server) fn poll_answer(
         &mut self,
         has_written: impl FnOnce(Writes) -> bool,
@@ -83,16 +82,16 @@ impl<'m> Knocks<'m> {
         self.waiting.pop_front().map(|(stream, _)| stream)
     }
 
-    /// The nonces of those that have knocked lately.
+    /// The nonces of the clients that have recently sent a probe.
     pub(in crate::server) fn recent(&self, now: Instant) -> impl Iterator<Item = [u8; 16]> {
-        let recent = move |at: &&Knocker| at.counts(now, self.lifetime);
-        self.knockers.iter().flatten().filter(recent).map(|at| at.nonce)
+        let recent = move |at: &&Prober| at.counts(now, self.lifetime);
+        self.probers.iter().flatten().filter(recent).map(|at| at.nonce)
     }
 }
 
-impl Knocker {
+impl Prober {
     fn counts(&self, now: Instant, lifetime: Duration) -> bool {
-        now < self.heard.plus(lifetime)
+        now < self.last_seen.plus(lifetime)
     }
 }
 
@@ -116,34 +115,34 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_counts_once_and_for_a_while() {
-        let mut knocks = with_room_for_two();
-        assert_eq!(knocks.recent(at(0)).count(), 0);
-        assert!(knocks.hear(at(0), [1; 16], FIRST));
-        assert!(!knocks.hear(at(1), [1; 16], FIRST));
-        assert!(knocks.hear(at(2), [2; 16], FIRST));
-        assert_eq!(knocks.recent(at(2)).count(), 2);
-        assert!(knocks.recent(at(4)).eq([[2; 16]]));
-        assert_eq!(knocks.recent(at(5)).count(), 0);
-        assert!(knocks.hear(at(5), [1; 16], FIRST));
+    fn client_counts_once_until_its_probe_expires() {
+        let mut probes = with_room_for_two();
+        assert_eq!(probes.recent(at(0)).count(), 0);
+        assert!(probes.hear(at(0), [1; 16], FIRST));
+        assert!(!probes.hear(at(1), [1; 16], FIRST));
+        assert!(probes.hear(at(2), [2; 16], FIRST));
+        assert_eq!(probes.recent(at(2)).count(), 2);
+        assert!(probes.recent(at(4)).eq([[2; 16]]));
+        assert_eq!(probes.recent(at(5)).count(), 0);
+        assert!(probes.hear(at(5), [1; 16], FIRST));
     }
 
     #[test]
-    fn who_has_lost_another_leader_begins_anew() {
-        let mut knocks = with_room_for_two();
-        assert!(knocks.hear(at(0), [1; 16], FIRST));
-        assert!(knocks.hear(at(1), [1; 16], Term::new(2, 1)));
-        assert!(!knocks.hear(at(2), [1; 16], Term::new(2, 1)));
-        assert_eq!(knocks.recent(at(2)).count(), 1);
+    fn probe_for_later_term_counts_as_new() {
+        let mut probes = with_room_for_two();
+        assert!(probes.hear(at(0), [1; 16], FIRST));
+        assert!(probes.hear(at(1), [1; 16], Term::new(2, 1)));
+        assert!(!probes.hear(at(2), [1; 16], Term::new(2, 1)));
+        assert_eq!(probes.recent(at(2)).count(), 1);
     }
 
     #[test]
-    fn whoever_was_heard_least_lately_gives_way() {
-        let mut knocks = with_room_for_two();
-        knocks.hear(at(0), [1; 16], FIRST);
-        knocks.hear(at(1), [2; 16], FIRST);
-        knocks.hear(at(2), [1; 16], FIRST);
-        knocks.hear(at(2), [3; 16], FIRST);
-        assert!(knocks.recent(at(2)).eq([[1; 16], [3; 16]]));
+    fn least_recently_seen_client_is_replaced() {
+        let mut probes = with_room_for_two();
+        probes.hear(at(0), [1; 16], FIRST);
+        probes.hear(at(1), [2; 16], FIRST);
+        probes.hear(at(2), [1; 16], FIRST);
+        probes.hear(at(2), [3; 16], FIRST);
+        assert!(probes.recent(at(2)).eq([[1; 16], [3; 16]]));
     }
 }

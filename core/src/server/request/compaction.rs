@@ -1,16 +1,15 @@
-//! What has come of a compaction that a client was asked for, and space that it gives back.
+//! Handlers for the result of a remote compaction, and for freeing its unused space.
 //!
 //! # Invariants
 //!
-//! * Exactly once: a result counts while the space of its number is out, and the step that records
-//!   it ends that. In one session it is delivered once. The next server knows of no number, and has
-//!   not been told by the client that it is ready: a late result changes nothing there.
-//! * One step takes the inputs out of the manifest, puts the outputs in, ends the list of the
-//!   space, and frees what is left. An error, or a result that can't be, ends the list, and frees
-//!   all of it.
-//! * Its outputs have arrived: see [`arrival`](super::verify_runs).
-//!
-//! What this module deliberately doesn't know: what is merged next.
+//! * A result is applied exactly once. It counts only while the space of its job id is out, and the
+//!   step that records it releases that space. A session delivers it once. The next leader knows no
+//!   job ids and has not received the client's ready message, so a late result changes nothing
+//!   there.
+//! * One step removes the inputs from the manifest, adds the outputs, deletes the space's list and
+//!   frees the unused space. After an error or an invalid result, the step deletes the list and
+//!   frees all the space.
+//! * The outputs are on this device: see [`verify_runs`](super::verify_runs).
 
 use super::verify_runs::have_arrived;
 use super::{Context, Halt, Progress};
@@ -32,10 +31,10 @@ use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
 
-/// After a client's failure nothing is chosen for so long.
+/// The delay of the next pick after a client's failure.
 const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
 
-/// Records what has come of a compaction. With an error, that was why it was given up.
+/// Records the result of a compaction. Also returns the error code if the compaction failed.
 pub(in crate::server) fn compacted(
     cx: &mut Context<'_, '_>,
     now: Instant,
@@ -48,31 +47,31 @@ pub(in crate::server) fn compacted(
         member.helper.spaces.iter().position(|space| space.out() == Some(result.id))
     });
     let (Some(member), Some(place)) = (member, place) else {
-        // Of another server's time, or said twice.
+        // A job of an earlier term, or a duplicate.
         planner.counters.unknown += 1;
         return Ok((Progress::Known, None));
     };
     let holder = Holder::Client(member.client, place as u8);
     let job = planner.find(result.id);
-    let judged = job.map(|job| match result.error {
+    let validated = job.map(|job| match result.error {
         Some(error) => Err(error),
         None => planner.jobs[job].judge(result, cx.volume_blocks).map_err(|_| ErrorCode::Invalid),
     });
-    let judged = match judged {
+    let validated = match validated {
         Some(Ok(outputs)) => {
             let entries = outputs.iter().map(|run| &run.entry);
             let is_here = have_arrived(entries, &mut cx.store.cache, cx.pins)?;
             Some(if is_here { Ok(outputs) } else { Err(ErrorCode::NotArrived) })
         }
-        judged => judged,
+        validated => validated,
     };
     let helper = &mut member.helper;
-    let failed = match (judged, job) {
+    let failed = match (validated, job) {
         (Some(Ok(outputs)), Some(job)) => {
             let Job { choice, grants, .. } = &mut planner.jobs[job];
             let made = record(choice.as_ref().expect("found"), grants, &outputs, holder, cx);
             if made == Err(Stop::Fail(Error::NotFound)) {
-                // An input has gone, which only its own merge may take out.
+                // An input is missing, although only this compaction may remove it.
                 planner.counters.contradictions += 1;
                 *choice = None;
                 return Ok((Progress::More, None));
@@ -83,10 +82,10 @@ pub(in crate::server) fn compacted(
             planner.on_changed();
             None
         }
-        (judged, _) => {
+        (validated, _) => {
             give_back(member.client, place as u8, cx)?;
             planner.counters.late += u64::from(job.is_none());
-            let error = judged.and_then(Result::err);
+            let error = validated.and_then(Result::err);
             if let Some(error) = error {
                 helper.on_failure(now);
                 planner.counters.rejected += u64::from(result.error.is_none());
@@ -107,7 +106,7 @@ pub(in crate::server) fn compacted(
     Ok((Progress::Done, failed))
 }
 
-/// Puts what a client has made in the place of what it was made of.
+/// Replaces the inputs with the client's outputs in the manifest.
 fn record(
     choice: &Choice,
     grants: &[(RunId, Extent)],
@@ -126,8 +125,8 @@ fn record(
     end_merge(&change, holder, &left, cx)
 }
 
-/// Gives back what a client has not used, in this place or in all. [`Progress::Known`] if that is
-/// nothing any more.
+/// Frees the space of one job slot of a client, or of all. Returns [`Progress::Known`] when none is
+/// left.
 pub(in crate::server) fn give_back_all(
     cx: &mut Context<'_, '_>,
     client: ClientId,

@@ -1,13 +1,12 @@
-//! An eviction: what becomes of what a client has that may still be writing.
+//! The eviction handler: marks the record and quarantines the loans of a client that may still
+//! write.
 //!
 //! # Invariants
 //!
-//! * The mark comes first, in one plan with the end of the open transaction unless a
-//!   [replay](super::replay) is to follow. After that, loans go into quarantine list by list; a
-//!   leader that dies meanwhile leaves the rest to the next, which finds the mark.
-//! * What is quarantined is freed by the client's [farewell](super::farewell), and by nothing else.
-//!
-//! What this module deliberately doesn't know: who is evicted, and what proves that one is gone.
+//! * The mark comes first. The same plan closes the open transaction, unless a
+//!   [replay](super::replay) follows. Loans are then quarantined one list at a time. If the leader
+//!   crashes meanwhile, its successor finds the mark and continues.
+//! * Only the client's [farewell](super::farewell) frees its quarantined space.
 
 use super::{Context, Halt, Progress, client_record, copy_list, corrupt, next_loan, open_seq};
 use crate::format::extent::Extent;
@@ -18,23 +17,23 @@ use crate::format::{ClientId, CommitNo, Seq};
 use crate::mutant::{Mutant, is_active};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// How far an eviction is.
+/// The progress of an eviction.
 #[derive(Debug, Default)]
 pub(in crate::server) struct EvictState {
-    /// The record says so.
+    /// The record is marked as evicted.
     pub(in crate::server) marked: bool,
-    /// The open transaction has ended with that.
+    /// The same step closed the open transaction.
     pub(in crate::server) is_closed: bool,
-    /// Quarantined lists of the client.
+    /// The number of the client's quarantined lists.
     parts: u16,
-    /// Blocks on them.
+    /// The blocks in those lists.
     pub(in crate::server) blocks: u64,
-    /// The last commit that it changed something in.
+    /// The last commit that the eviction changed.
     pub(in crate::server) commit: CommitNo,
 }
 
-/// Carries out the next part of an eviction of a client whose open transaction is `seq`. That it is
-/// open no more is said by [`EvictState::is_closed`].
+/// Runs the next step of the eviction of a client whose open transaction is `seq`. Sets
+/// [`EvictState::is_closed`] when it closes that transaction.
 pub(in crate::server) fn evict(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -59,7 +58,7 @@ pub(in crate::server) fn evict(
     Ok(Progress::More)
 }
 
-/// Marks the record, and ends the open transaction unless the journal has some of it.
+/// Marks the record, and closes the open transaction unless the client has a journal.
 fn mark(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -69,7 +68,7 @@ fn mark(
     let commit = cx.commit();
     let mut record = client_record(cx, client)?;
     if record.state == ClientState::Evicted as u8 {
-        // By an earlier leader, or by an attempt that failed and may not be durable.
+        // Marked by an earlier leader, or by a failed attempt whose commit may not be durable.
         (state.marked, state.commit) = (true, cx.store.changed());
         return Ok(());
     }
@@ -85,16 +84,16 @@ fn mark(
     Ok(())
 }
 
-/// What has become known of a client, for later leaders to know, too.
+/// An update of a client's record, for the benefit of later leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Note {
-    /// What it may still write in place, evicted as it is, is not waited for any more.
+    /// The retained locks of the evicted client have expired.
     GhostOver,
-    /// Another machine has the name of its machine.
+    /// Another host has the same machine-id.
     Namesake,
 }
 
-/// Records it.
+/// Applies the update to the client's record.
 pub(in crate::server) fn note(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -132,7 +131,7 @@ fn count_lists(
     Ok(())
 }
 
-/// Frees the next quarantined list of a client that is proven gone. Whether there was one.
+/// Frees the next quarantined list of a fenced client. Returns whether there was one.
 pub(super) fn free_quarantined(cx: &mut Context<'_, '_>, client: ClientId) -> Result<bool, Halt> {
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     let from = quarantine_key(client, 0);

@@ -1,41 +1,39 @@
-//! A request from its turn to its answer.
+//! Request execution, from the run queue through the commit to the answer.
 //!
 //! ```text
-//!                 carried out           its commit is confirmed
+//!                  executed             its commit is confirmed
 //!   Ready ------------------> Joined -------------------------> answered
 //!     ^ |                                                          ^
-//!     | | waits for the cache, or for whoever it belongs to        |
+//!     | | waits for the cache, or for its owner                    |
 //!     | +---> Parked                                               |
-//!     | | waits for room for what it does                          |
-//!     | +---> Held                       refused, nothing changed  |
+//!     | | back-pressure                                            |
+//!     | +---> Throttled                  refused, nothing changed  |
 //!     +-------+----------------------------------------------------+
 //! ```
 //!
 //! Its commit, meanwhile:
 //!
 //! ```text
-//!   open ---------------> ended ----------> durable ------------------> confirmed
-//!     enough have joined,    the store          a reading of the claims
-//!     or waited              writes it          shows no later leader
+//!   open ---------------> closed ---------> durable ------------------> confirmed
+//!     full, or the group     the store          a claim check shows
+//!     commit delay is over   writes it          no later leader
 //! ```
 //!
-//! A leader that was paused and doesn't know its successor reads blocks that the successor may have
-//! written since: to the one they are damaged, to the other they are not. So damage is damage only
-//! if nobody led meanwhile, and a request that met a damaged block waits for such a reading too.
+//! A paused leader that does not know of its successor may read blocks that the successor has since
+//! overwritten, and sees them as corrupt. Corruption is real only if no other server has led
+//! meanwhile, so a request that reads a corrupt block also waits for a claim check.
 //!
 //! # Invariants
 //!
-//! * A request is run by itself, once in its turn, and gives back all blocks it has obtained before
-//!   it waits for anything but the cache.
-//! * What changes the volume is answered when the commit it joined is confirmed, and requests that
-//!   joined one are answered in the order of commits.
-//! * One commit is shared by all that came while the one before it was under way.
-//! * Who waits is served by a reading that began after it came to wait, and found no later leader.
-//! * A reading for the sake of refusals begins only when none is under way, so it can't put off the
-//!   one that a commit waits for again and again.
-//!
-//! What this module deliberately doesn't know: what requests do to the trees, and how claims are
-//! read.
+//! * Requests run one at a time, in queue order. A request releases its pins before it waits for
+//!   anything but the cache.
+//! * A request that changes the volume is answered when its commit is confirmed. Such requests are
+//!   answered in commit order.
+//! * All requests that arrive while a commit is being written share the next commit.
+//! * A waiting request or commit proceeds only after a claim check that began after the wait, and
+//!   found no later leader.
+//! * A check for the sake of refusals begins only when none is in progress, so it cannot starve the
+//!   check that a commit waits for.
 
 use super::compaction::{compacted, give_back_all};
 use super::eviction::{Note, evict, note};
@@ -69,13 +67,13 @@ use crate::store::fenced::Gone;
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 
-/// Requests run in a step.
+/// Attempts of requests in one step of the server.
 const RUNS_PER_STEP: u32 = 64;
-/// Steps of the store in a step.
+/// Steps of the store in one step of the server.
 const STORE_STEPS: u32 = 64;
 
 impl Server<'_> {
-    /// Runs those that can.
+    /// Runs the requests that are ready.
     pub(in crate::server) fn step_requests(&mut self, now: Instant) -> More {
         self.begin_jobs(now);
         self.wake_held(now);
@@ -94,11 +92,11 @@ impl Server<'_> {
         More::Yes
     }
 
-    /// Runs a request once.
+    /// Runs one attempt of a request.
     pub(in crate::server) fn run(&mut self, now: Instant, index: usize) {
         if self.is_to_wait(now, index) {
             let slot = &mut self.office.table.slots[index];
-            // What it had obtained may have changed when it goes on.
+            // The pinned blocks may have changed by the time it resumes.
             self.store.cache.release(&mut slot.pins);
             slot.pins.begin(slot.id);
             self.office.table.hold(index);
@@ -109,7 +107,7 @@ impl Server<'_> {
         let lists = self.store.freed_lists();
         let result = match self.is_made_short(index) {
             true => Ok(Progress::Short),
-            false => self.replay(now, index).unwrap_or_else(|| self.carry_out(now, index)),
+            false => self.replay(now, index).unwrap_or_else(|| self.run_handler(now, index)),
         };
         if self.store.freed_lists() != lists {
             self.office.course.returned = self.store.commit_now();
@@ -126,7 +124,7 @@ impl Server<'_> {
                     Progress::Waits => slot.stage = Stage::Parked,
                     Progress::Short => self.on_short(now, index),
                 }
-                // What nobody waits for becomes durable in a while.
+                // Background changes become durable after a delay.
                 if self.store.open_commit().is_some() && !self.store.cache.is_unchanged() {
                     self.timers.start(now, Timer::Tidy);
                 }
@@ -134,7 +132,7 @@ impl Server<'_> {
             Err(Halt::Refuse(error)) => self.refuse(now, index, error),
             Err(Halt::Stop(Stop::Fail(Error::Corrupt { .. }))) => {
                 self.store.cache.release(&mut slot.pins);
-                self.doubt_damage(now, index);
+                self.on_corrupt_block(now, index);
             }
             Err(Halt::Stop(Stop::Fail(error))) => self.refuse(now, index, error.into()),
             Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.office.table.ready(index),
@@ -144,7 +142,7 @@ impl Server<'_> {
         }
     }
 
-    /// A request has been carried out, and its answer waits.
+    /// Called when a request is complete. Its answer waits for the commit.
     fn on_done(&mut self, now: Instant, index: usize) {
         let slot = &mut self.office.table.slots[index];
         let commit = match &slot.work {
@@ -172,15 +170,18 @@ impl Server<'_> {
             | Work::Compact
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
-            | Work::Merge => self.store.open_commit().expect("it has just changed it"),
+            | Work::Merge => {
+                self.store.open_commit().expect("the request has just changed the commit")
+            }
         };
         self.join(now, index, commit);
     }
 
-    /// A request had been carried out before. What it found may be as new as the last change.
+    /// Called for a request that was executed before. The state that it read may be as new as the
+    /// last change.
     fn on_known(&mut self, now: Instant, index: usize) {
         match &self.office.table.slots[index].work {
-            // Nobody is told.
+            // These have no client to answer.
             Work::Load(_)
             | Work::EnterFreed
             | Work::FreeQuarantined { .. }
@@ -198,7 +199,7 @@ impl Server<'_> {
         }
     }
 
-    /// A request is answered when this commit is confirmed.
+    /// Makes a request wait until `commit` is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
         self.trace_work(now, index, WorkStep::Joined(commit));
         let slot = &mut self.office.table.slots[index];
@@ -208,7 +209,7 @@ impl Server<'_> {
         if commit <= self.office.course.confirmed || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
-            // Who waits for a lock doesn't wait for others to join as well.
+            // Another client waits for a lock, so the group commit delay is skipped.
             let hands_over = matches!(slot.work, Work::Transaction { .. })
                 && self.office.locks.server.is_contended(slot.client);
             match hands_over {
@@ -218,13 +219,14 @@ impl Server<'_> {
         }
     }
 
-    /// Does the next part of a request.
-    fn carry_out(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
-        let gone = match &self.office.table.slots[index].work {
+    /// Runs the next step of a request's handler.
+    fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
+        let fenced = match &self.office.table.slots[index].work {
             Work::FreeQuarantined { .. } => self.gone(),
             _ => Gone::NOBODY,
         };
-        let crowded = if self.is_place_coming() { ErrorCode::Busy } else { ErrorCode::TooMany };
+        let error_if_full =
+            if self.is_place_coming() { ErrorCode::Busy } else { ErrorCode::TooMany };
         let Server { office, store, scratch, config, counters, .. } = self;
         let Office { table, members, planner, merger, course, .. } = office;
         let Place { work, loan: state, pins, payload, payload_len, client, .. } =
@@ -237,7 +239,7 @@ impl Server<'_> {
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
             Work::EnterFreed => course.entering.step(&mut cx, counters),
-            Work::FreeQuarantined { from } => free_quarantined(&mut cx, &gone, from),
+            Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
             Work::Compact => planner.run(&mut cx, members, merger.inputs()),
             Work::Merge => {
                 let progress = merger.run(&mut cx)?;
@@ -252,7 +254,7 @@ impl Server<'_> {
                 };
                 let done = compacted(&mut cx, now, planner, members.find(client), &result);
                 let (progress, error) = done.map_err(|halt| match halt {
-                    // It is said again, and by then may be possible.
+                    // The client resends the result, and the retry may succeed.
                     Halt::Stop(Stop::Fail(_)) => Halt::Refuse(ErrorCode::Busy),
                     Halt::Stop(Stop::Wait(_)) | Halt::Refuse(_) => halt,
                 })?;
@@ -272,12 +274,12 @@ impl Server<'_> {
             }
             Work::Greet { nonce, machine, client, .. } => {
                 if members.is_full() {
-                    return Err(Halt::Refuse(crowded));
+                    return Err(Halt::Refuse(error_if_full));
                 }
                 let (new, seq) = greet(&mut cx, *nonce, *machine)?;
                 let fresh = Member::new(new, *nonce, *machine, Standing::Greeting);
                 let member = Member { seq, floor: seq, ..fresh };
-                members.add(member).expect("it was not full");
+                members.add(member).expect("capacity was checked");
                 *client = new;
                 Ok(Progress::Done)
             }
@@ -330,7 +332,7 @@ impl Server<'_> {
         }
     }
 
-    /// Answers a request that was carried out, its commit being confirmed.
+    /// Answers an executed request whose commit is confirmed.
     pub(in crate::server) fn answer(&mut self, now: Instant, index: usize) {
         self.trace_work(now, index, WorkStep::Done);
         let slot = &mut self.office.table.slots[index];
@@ -355,7 +357,7 @@ impl Server<'_> {
                     member.recorded_at = now;
                 }
                 self.on_booted(now, client);
-                // Who has gone meanwhile comes back with the same nonce.
+                // A client that has disconnected meanwhile returns with the same nonce.
                 return self.admit(now, stream, client);
             }
             Work::Evict(state) => {
@@ -385,7 +387,7 @@ impl Server<'_> {
         };
         self.counters.requests += 1;
         if let Some((session, ticket)) = asked {
-            // A session that is over has nobody who waits.
+            // The session may have ended.
             let _ = self.sessions.answer(session, ticket, &Outcome::Done(answer));
         }
     }
@@ -409,10 +411,10 @@ impl Server<'_> {
             Work::Farewell | Work::Evict(_) | Work::Note(_) => {
                 self.on_eviction_failed(now, slot.client);
             }
-            // Without the records there is no serving.
+            // The leader cannot serve without the client records.
             Work::Load(_) => self.end_term(),
             Work::EnterFreed => self.office.course.entering.on_refused(),
-            // None is refused for long: it is tried again, or ends by itself.
+            // These are retried, or end by themselves.
             Work::FreeQuarantined { .. } | Work::Compact | Work::Merge | Work::GiveBack { .. } => {}
             Work::Loan
             | Work::Transaction { .. }
@@ -423,7 +425,7 @@ impl Server<'_> {
 }
 
 impl Server<'_> {
-    /// Moves the store on, and takes note of what has become of it.
+    /// Steps the store and handles its events.
     pub(in crate::server) fn step_store(&mut self, now: Instant) -> More {
         let mut more = More::Yes;
         for _ in 0..STORE_STEPS {
@@ -449,7 +451,7 @@ impl Server<'_> {
                 Some(StoreEvent::Loaded) => self.take_over(now),
                 Some(StoreEvent::Durable(commit)) => {
                     self.emit(now, TraceEvent::CommitDurable { commit });
-                    self.read_claims(now);
+                    self.begin_claim_check(now);
                     self.office.claims.commit = Some((commit, self.office.claims.begun));
                 }
                 Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => {
@@ -468,50 +470,50 @@ impl Server<'_> {
         self.timers.stop(Timer::Tidy);
     }
 
-    fn read_claims(&mut self, now: Instant) {
+    fn begin_claim_check(&mut self, now: Instant) {
         self.office.claims.begun += 1;
         self.voter.check_claims(now, CheckToken(self.office.claims.begun));
     }
 
-    /// A request has met a damaged block.
-    pub(in crate::server) fn doubt_damage(&mut self, now: Instant, index: usize) {
+    /// Called when a request has read a corrupt block. It is refused after a claim check.
+    pub(in crate::server) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
         let Claims { begun, clear, .. } = self.office.claims;
         self.office.table.slots[index].stage = Stage::Doubted(begun + 1);
         if begun == clear {
-            self.read_claims(now);
+            self.begin_claim_check(now);
         }
     }
 
-    /// A reading has found no later leader, and neither have those before it any more.
+    /// Called when a claim check has found no later leader. This also settles all earlier checks.
     pub(in crate::server) fn on_claims_clear(
         &mut self,
         now: Instant,
-        CheckToken(reading): CheckToken,
+        CheckToken(check): CheckToken,
     ) {
         if !self.voter.may_act(now) {
             return;
         }
         let claims = &mut self.office.claims;
-        claims.clear = reading;
-        if let Some((commit, _)) = claims.commit.filter(|(_, began)| *began <= reading) {
+        claims.clear = check;
+        if let Some((commit, _)) = claims.commit.filter(|(_, began)| *began <= check) {
             claims.commit = None;
             self.confirm(now, commit);
         }
         let mut waiting = false;
         for index in 0..self.office.table.slots.len() {
             if let Stage::Doubted(wanted) = self.office.table.slots[index].stage {
-                match wanted <= reading {
+                match wanted <= check {
                     true => self.refuse(now, index, ErrorCode::Corrupt),
                     false => waiting = true,
                 }
             }
         }
-        if waiting && self.office.claims.begun == reading && self.is_in_office() {
-            self.read_claims(now);
+        if waiting && self.office.claims.begun == check && self.is_in_office() {
+            self.begin_claim_check(now);
         }
     }
 
-    /// This commit may be answered: all that joined it are.
+    /// Confirms a commit, and answers all requests that joined it.
     fn confirm(&mut self, now: Instant, commit: CommitNo) {
         self.emit(now, TraceEvent::CommitConfirmed { commit });
         self.store.confirm(commit);

@@ -1,11 +1,9 @@
-//! A farewell: all that a client has is free, and then nothing is recorded of it any more.
+//! The farewell handler: frees all of a client's space, then deletes its record.
 //!
 //! # Invariants
 //!
-//! * It takes several plans. The client's record goes last, so that whoever leads next finds what
-//!   is left.
-//!
-//! What this module deliberately doesn't know: how it is certain that the client writes no more.
+//! * A farewell takes several plans. The client's record is deleted last, so that the next leader
+//!   finds whatever remains.
 
 use super::eviction::free_quarantined;
 use super::{Context, Halt, Progress, next_loan, open_seq};
@@ -13,8 +11,8 @@ use crate::format::records::{ClientKey, ClientPart};
 use crate::format::{ClientId, Seq};
 use zerocopy::IntoBytes;
 
-/// Takes back the next part of what a leaving client has, whose open transaction is `seq`. Done:
-/// its record is gone, and its transaction is not open any more.
+/// Frees the next list of a leaving client whose open transaction is `seq`. Returns `Done` once its
+/// record is deleted and its transaction is closed.
 pub(in crate::server) fn farewell(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -35,8 +33,7 @@ pub(in crate::server) fn farewell(
     Ok(Progress::More)
 }
 
-/// Deletes all that is recorded of a client that has nothing any more. One that was evicted has no
-/// open transaction.
+/// Deletes the records of a client that owns no space. An evicted client has no open transaction.
 fn forget(cx: &mut Context<'_, '_>, client: ClientId, seq: Seq) -> Result<(), Halt> {
     let mut edits = cx.store.edits();
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);

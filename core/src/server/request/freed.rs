@@ -1,18 +1,15 @@
-//! Freed extents on their way into the free trees, and onto their lists what earlier leaders might
-//! have written.
+//! Draining of the freed lists into the free trees, and release of the space that is quarantined
+//! for earlier leaders.
 //!
 //! # Invariants
 //!
-//! * Lists of freed extents are entered into the free trees at least as quickly as they are made:
-//!   in each commit as many extents as it has room for, and if some list is older than
-//!   [`COMMITS_MAX`] commits, requests that would add to the lists wait until none is, and commits
-//!   follow each other without a pause. So what clients free, however quickly and in however many
-//!   pieces, is free a bounded number of commits later.
-//! * Lists that are kept for readers are passed over, and count as made when they are not kept any
-//!   more.
-//! * That is never at the cost of requests: entering leaves half of a commit's reserve to them.
-//!
-//! What this module deliberately doesn't know: who waits for free space.
+//! * Freed lists are drained at least as fast as they are created. Each commit drains as many
+//!   extents as it has room for. While a list is older than [`COMMITS_MAX`] commits, requests that
+//!   would add to the lists are throttled, and commits follow each other without delay. Whatever
+//!   clients free, at any rate and in any number of extents, is therefore free within a bounded
+//!   number of commits.
+//! * Lists that are deferred for readers are skipped. Their age counts from their release.
+//! * Draining leaves half of a commit's reserve to requests.
 
 use super::{Context, Halt, Progress, corrupt};
 use crate::btree::Tree;
@@ -28,62 +25,62 @@ use heapless::Vec;
 use zerocopy::big_endian::{U16 as BigU16, U32 as BigU32, U64 as BigU64};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Extents entered in each commit, whatever room it has.
-const ENTERED_MIN: u32 = 16;
-/// And at the most.
-const ENTERED_MAX: u32 = 2048;
-/// With fewer blocks left of its reserve a commit is left to others.
+/// Extents drained in each commit, however little room it has.
+const DRAIN_MIN: u32 = 16;
+/// The maximum number of extents drained in one commit.
+const DRAIN_MAX: u32 = 2048;
+/// Draining stops when the commit's reserve has fewer blocks left.
 const SPACE_MIN: u64 = RESERVE_MIN / 2;
-/// A list that is older than so many commits holds up those who would add to the lists.
+/// A list that is older than this many commits throttles the requests that free space.
 pub(in crate::server) const COMMITS_MAX: u64 = 16;
 
-/// Before all lists of freed extents.
+/// A key that precedes all freed lists.
 pub(in crate::server) const FIRST_FREED: FreedKey =
     FreedKey { commit: BigU64::ZERO, part: BigU32::ZERO };
-/// Before all lists that are quarantined because of leaders.
+/// A key that precedes all lists quarantined for leaders.
 pub(in crate::server) const FIRST_OF_LEADERS: QuarantineKey =
     QuarantineKey { kind: OwnerKind::Round as u8, owner: BigU64::ZERO, part: BigU16::ZERO };
 
-/// How far the entering of freed extents is.
+/// The progress of draining the freed lists.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::server) struct Entering {
-    /// Lists before this one are gone, or can't be read.
+    /// Lists before this key are drained or unreadable.
     from: FreedKey,
-    /// Nothing more is to be entered in this commit.
+    /// Draining has finished for this commit.
     pub(in crate::server) is_over: bool,
-    /// It had no room for what is left, which the next one takes.
+    /// This commit had no room for the remainder, so the next one continues.
     pub(in crate::server) is_cut: bool,
-    /// Entered in this commit.
-    entered: u32,
-    /// The list looked at last was too old.
+    /// Extents drained in this commit.
+    drained: u32,
+    /// The last list examined was too old.
     is_behind: bool,
-    /// The commit until which the lists were kept that were.
+    /// The commit in which the deferred lists were released.
     released: CommitNo,
 }
 
 impl Entering {
-    /// At the beginning of a term.
+    /// The state at the start of a term.
     pub(in crate::server) const NEW: Entering = Entering {
         from: FIRST_FREED,
         is_over: true,
         is_cut: false,
-        entered: 0,
+        drained: 0,
         is_behind: false,
         released: CommitNo(0),
     };
 
-    /// A commit is confirmed: there is a new one to join.
+    /// Called when a commit is confirmed, so that the next one can be joined.
     pub(in crate::server) fn on_confirmed(&mut self) {
-        (self.is_over, self.is_cut, self.entered) = (false, false, 0);
+        (self.is_over, self.is_cut, self.drained) = (false, false, 0);
     }
 
-    /// It can't go on now, and nobody is to wait for it.
+    /// Called when draining has failed. No request is throttled for it.
     pub(in crate::server) fn on_refused(&mut self) {
         (self.is_over, self.is_behind) = (true, false);
     }
 
-    /// Lists from this one on were kept until this commit, and aren't any more. While there are
-    /// some that were kept before, these are no newer than they are.
+    /// Called when the deferred lists from `first` on are released in `commit`. While lists from an
+    /// earlier release remain, the new ones inherit their age.
     pub(in crate::server) fn on_released(&mut self, first: FreedKey, commit: CommitNo) {
         if self.from.commit.get() >= self.released.0 {
             self.released = commit;
@@ -95,20 +92,20 @@ impl Entering {
         }
     }
 
-    /// Whether those who free something are to wait, these being the lists that are left. The one
-    /// looked at last may have been the last of them.
+    /// Whether requests that free space are throttled. `freed` holds the remaining lists; the last
+    /// one examined may have been the only one.
     pub(in crate::server) fn is_behind(&self, freed: &Tree) -> bool {
         self.is_behind && !freed.is_empty()
     }
 
-    /// Enters one extent, if the commit has room for it.
+    /// Drains one extent, if the commit has room for it.
     pub(in crate::server) fn step(
         &mut self,
         cx: &mut Context<'_, '_>,
         counters: &mut Counters,
     ) -> Result<Progress, Halt> {
         let has_room = cx.store.cache.space().available() >= SPACE_MIN;
-        if self.entered >= ENTERED_MAX || (self.entered >= ENTERED_MIN && !has_room) {
+        if self.drained >= DRAIN_MAX || (self.drained >= DRAIN_MIN && !has_room) {
             (self.is_over, self.is_cut) = (true, true);
             return Ok(Progress::Done);
         }
@@ -117,42 +114,42 @@ impl Entering {
             Entered::Free => {}
             Entered::Skipped => counters.freed_twice += 1,
             Entered::Unreadable => counters.freed_unreadable += 1,
-            // Nothing was looked at but its key.
+            // Only its key was read.
             Entered::Kept => return Ok(Progress::More),
             Entered::Nothing => {
                 (self.is_over, self.is_behind) = (true, false);
                 return Ok(Progress::Done);
             }
         }
-        self.entered += 1;
+        self.drained += 1;
         let made = self.released.0.max(self.from.commit.get());
         self.is_behind = commit.0.saturating_sub(made) > COMMITS_MAX;
         Ok(Progress::More)
     }
 }
 
-/// What has become of a freed extent.
+/// The result of draining one extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Entered {
-    /// It is free.
+    /// The extent is in the free trees.
     Free,
-    /// It is forgotten: some of it was free already, or can't be.
+    /// The extent was dropped: part of it was already free, or outside the volume.
     Skipped,
-    /// Its list can't be read, and is passed over.
+    /// Its list is unreadable, and was skipped.
     Unreadable,
-    /// Its list is kept for a reader, and is passed over.
+    /// Its list is deferred for a reader, and was skipped.
     Kept,
-    /// There is none.
+    /// No list is left.
     Nothing,
 }
 
-/// Moves one freed extent into the free trees: the last of the first list from `from` on, which is
-/// where the next is looked for.
+/// Moves one freed extent into the free trees: the last extent of the first list at or after
+/// `from`. Advances `from` to that list.
 ///
-/// What is freed is what clients say. An extent that is free already was freed twice, by a client
-/// that lies or by one that is broken, and nobody can tell whose it is now. It is dropped from its
-/// list: at worst some blocks belong to nobody until `check` tells of them, and everything behind
-/// it gets on. A list that can't be read stays where it is.
+/// Freed extents come from clients. One that is already free was freed twice by a faulty or
+/// malicious client, and its owner is unknown. It is dropped from its list, so that draining
+/// continues; at worst some blocks leak until `check` reports them. An unreadable list stays in the
+/// tree.
 pub(in crate::server) fn enter_freed(
     cx: &mut Context<'_, '_>,
     from: &mut FreedKey,
@@ -165,13 +162,13 @@ pub(in crate::server) fn enter_freed(
     let unaligned = Error::Corrupt { blkno: node, what: Corruption::Bounds };
     let key = FreedKey::read_from_bytes(item.key).map_err(|_| unaligned)?;
     *from = key;
-    let behind = FreedKey { part: key.part.get().saturating_add(1).into(), ..key };
+    let after = FreedKey { part: key.part.get().saturating_add(1).into(), ..key };
     if cx.store.kept.has(&key) {
-        *from = behind;
+        *from = after;
         return Ok(Entered::Kept);
     }
     let Ok(extents) = list(item.value) else {
-        *from = behind;
+        *from = after;
         return Ok(Entered::Unreadable);
     };
     let extents: Vec<Extent, LIST_MAX> = Vec::from_slice(extents).expect("a list is bounded");
@@ -192,11 +189,10 @@ pub(in crate::server) fn enter_freed(
     }
 }
 
-/// Frees the next list, from `from` on, of what leaders of earlier rounds might have written who
-/// are proven gone.
+/// Frees the next quarantined list, at or after `from`, of a fenced leader of an earlier round.
 pub(in crate::server) fn free_quarantined(
     cx: &mut Context<'_, '_>,
-    gone: &Gone,
+    fenced: &Gone,
     from: &mut QuarantineKey,
 ) -> Result<Progress, Halt> {
     let own = cx.store.term().round();
@@ -211,7 +207,7 @@ pub(in crate::server) fn free_quarantined(
     }
     let extents = list(item.value).ok().filter(|_| {
         let round = key.owner.get();
-        round < own && (gone.has(round) || is_active(Mutant::QuarantineEndsByTime))
+        round < own && (fenced.has(round) || is_active(Mutant::QuarantineEndsByTime))
     });
     let Some(extents) = extents else {
         *from = match key.part.get().checked_add(1) {

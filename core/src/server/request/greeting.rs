@@ -1,6 +1,4 @@
-//! A new client: its record, and its first open transaction.
-//!
-//! What this module deliberately doesn't know: the connection that it waits at.
+//! The greeting handler: creates a new client's record and its first open transaction.
 
 use super::{Context, Halt, open_seq};
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, ClientState, OpenSeq};
@@ -15,7 +13,7 @@ pub(in crate::server) fn greet(
     machine: Machine,
 ) -> Result<(ClientId, Seq), Halt> {
     let (client, seq) = (cx.store.trees.next_client, cx.store.trees.next_seq);
-    let mut record = ClientRecord::read_from_bytes(&[0; 128]).expect("as many bytes");
+    let mut record = ClientRecord::read_from_bytes(&[0; 128]).expect("the size of a record");
     (record.nonce, record.state) = (nonce, ClientState::Mounted as u8);
     (record.host_id, record.boot_id) = (machine.host.0, machine.boot.0);
     let floor = OpenSeq { floor: seq.0.into() };

@@ -1,7 +1,5 @@
-//! What is recorded of clients, read at the beginning of a term: each record and how much is lent
-//! to it, then the open transactions.
-//!
-//! What this module deliberately doesn't know: which locks the clients hold.
+//! Loading of the client records at the start of a term: each record with the size of its loans,
+//! then the open transactions.
 
 use super::{Context, Halt, Progress, corrupt};
 use crate::error::Corruption;
@@ -14,17 +12,17 @@ use crate::format::{ClientId, Seq};
 use crate::server::clients::members::{Member, Members, Standing};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// How far the reading is.
+/// The progress of loading.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::server) enum Loading {
-    /// Clients up to this one are read.
+    /// The clients up to this id are loaded.
     Clients(ClientId),
-    /// So are all of them, and open transactions up to this one.
+    /// All clients are loaded, and the open transactions up to this number.
     OpenSeqs(Seq),
 }
 
 impl Loading {
-    /// Nothing has been read.
+    /// The initial state.
     pub(in crate::server) const FIRST: Loading = Loading::Clients(ClientId(0));
 }
 
@@ -81,7 +79,7 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     }))
 }
 
-/// The open transaction that follows this one, whose it is, and its floor.
+/// The next open transaction after `after`, with its client and its floor.
 fn next_open(cx: &mut Context<'_, '_>, after: Seq) -> Result<Option<(Seq, ClientId, Seq)>, Halt> {
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     let from = OpenSeqKey { seq: after.next().0.into(), client: 0.into() };

@@ -1,14 +1,12 @@
-//! A loan: numbers, and space that a client may write to, lent and taken back.
+//! The loan handler: lends space and ids to a client, and takes back what the client returns.
 //!
 //! # Invariants
 //!
-//! * A loan takes several plans. After each, its record holds a whole answer that lends less. Once
-//!   some of it is recorded, it can't be refused any more: whatever the rest fails of, it ends with
+//! * A loan takes several plans. After each, the record holds a complete answer for the part lent
+//!   so far. Once `recorded` is set the request cannot be refused: after any failure it ends with
 //!   what it has.
 //! * A loan uses only the reserves that its purpose allows: see [`placement`](super::placement).
-//! * A journal is lent once, beside something else, and only of a volume with room to spare.
-//!
-//! What this module deliberately doesn't know: what the space is for, and who might give some back.
+//! * A journal is lent once, together with another loan, and only if the volume has space to spare.
 
 use super::placement::{place_data, place_run};
 use super::{
@@ -34,34 +32,34 @@ use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
-/// Extents of one pool that a loan request takes out of the free trees at the most.
+/// The maximum number of extents that one request allocates for a pool.
 const TAKES_MAX: u32 = 16;
-/// A journal takes no larger part of what is free for files.
+/// A journal takes at most the space available to files divided by this.
 const JOURNAL_PART: u64 = 8;
 
-/// How far a loan request is.
+/// The progress of a loan request.
 #[derive(Debug, Default)]
 pub(in crate::server) struct LoanState {
-    /// What the client gets.
+    /// The extents lent so far.
     pub(in crate::server) lent: Vec<PoolPartRecord, LOAN_EXTENTS_MAX>,
-    /// The number is recorded: from here on it ends with what it has.
+    /// The request's number is recorded, so it can no longer be refused.
     recorded: bool,
-    /// Blocks for data that the client has now, if that has changed.
+    /// The client's new total of lent data blocks, if it has changed.
     pub(in crate::server) has: Option<u64>,
-    /// Blocks still to be lent, of data and of runs.
+    /// Blocks still to be lent, for data and for runs.
     left: Option<[u64; 2]>,
     takes: u32,
-    /// A journal was looked for.
+    /// The allocation of a journal has been attempted.
     has_sought_journal: bool,
-    /// What the blocks are for.
+    /// The purpose of the blocks.
     pub(in crate::server) purpose: LoanPurpose,
     /// The pool for which the volume has no space.
     pub(in crate::server) lacks: Option<Pool>,
-    /// It has found nothing to lend.
+    /// Set once the request has found no space.
     pub(in crate::server) short: Option<Short>,
-    /// It waits for nothing, and ends with what it has.
+    /// The request waits no longer, and ends with what it has.
     pub(in crate::server) is_last: bool,
-    /// The last commit that it changed something in.
+    /// The last commit that the request changed.
     pub(in crate::server) commit: CommitNo,
 }
 
@@ -72,16 +70,16 @@ impl LoanState {
     }
 }
 
-/// A loan that has found nothing to lend.
+/// The wait of a loan that has found no space.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::server) struct Short {
-    /// It waits no longer than this.
+    /// The deadline of the wait.
     pub(in crate::server) until: Instant,
-    /// Blocks that were free then, of which it could have none.
+    /// The number of free blocks at that time, none of which the loan could use.
     pub(in crate::server) free: u64,
 }
 
-/// Carries out the next part of a loan request.
+/// Runs the next step of a loan request.
 pub(in crate::server) fn loan(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -94,7 +92,7 @@ pub(in crate::server) fn loan(
     }
 }
 
-/// Lends the next extent, or numbers.
+/// Lends the next extent, or the ids.
 fn lend(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -133,7 +131,7 @@ fn lend(
     Ok(if over { Progress::Done } else { Progress::More })
 }
 
-/// Takes back what is returned, and lends numbers.
+/// Takes back the returned extents, and lends inode numbers and run ids.
 fn exchange(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -153,14 +151,14 @@ fn exchange(
                 loans.remove(extent)?;
             }
             if matches!(pool, Pool::Data | Pool::Runs) {
-                freed.push(extent).expect("fewer can be returned");
+                freed.push(extent).expect("bounded by the message");
             }
         }
     }
-    // A list in another order would be taken for damage, and what it names never be free again.
+    // An unsorted list would be treated as corrupt, and its extents would leak.
     freed.sort_unstable_by_key(Extent::start);
     let mut lent = state.lent.clone();
-    // A lock covers a group of inodes: no two clients are to draw from one.
+    // A lock covers a group of inodes, so two clients must not allocate from one group.
     let first_ino = match request.inodes {
         0 => trees.next_ino.0,
         _ => trees.next_ino.0.next_multiple_of(GROUP_KEYS),
@@ -171,7 +169,8 @@ fn exchange(
     {
         if count > 0 {
             loans[pool as usize - 1].add(Extent::new(BlockNo(start), count.into()))?;
-            lent.push(PoolPartRecord::new(PoolPart { pool, start, count })).expect("the first");
+            lent.push(PoolPartRecord::new(PoolPart { pool, start, count }))
+                .expect("the answer is still empty");
         }
     }
     stored.loan = request.number.into();
@@ -193,8 +192,8 @@ fn exchange(
     Ok(())
 }
 
-/// Lends one extent of the first pool that blocks are still wanted of. False: there is none, and
-/// the request has got none of that pool before.
+/// Lends one extent of the first pool that still needs blocks. Returns false if none is free and
+/// the request has received nothing from that pool.
 fn take(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -210,7 +209,7 @@ fn take(
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     let loans = &mut loans[at];
     loans.read(client, pool, trees, cache, pins)?;
-    // A fragmented volume gives what it has; the next pool has its turn after so many.
+    // On a fragmented volume, the request moves on to the next pool after `TAKES_MAX` extents.
     let served = state.takes >= TAKES_MAX * (at as u32 + 1);
     let full = loans.extents().len() >= EXTENTS_HIGH;
     let wanted = left[at].min(if at == 0 { u32::MAX.into() } else { SEGMENT_BLOCKS });
@@ -238,7 +237,7 @@ fn take(
     let mut lent = state.lent.clone();
     let count = u32::try_from(part.len()).expect("at most as many as wanted");
     let fits = lent.push(PoolPartRecord::new(PoolPart { pool, start: part.start().0, count }));
-    fits.expect("it ended when the answer was full");
+    fits.expect("a loan ends when its answer is full");
     stored.loan = number.into();
     emit_loan(number, &lent, answer);
     let mut edits = cx.store.edits();
@@ -258,7 +257,7 @@ fn take(
     Ok(true)
 }
 
-/// Lends a journal, and numbers for its runs, if there is room for one.
+/// Lends a journal and its run ids, if there is enough space.
 fn take_journal(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -275,7 +274,7 @@ fn take_journal(
     let spare = trees.free.free_blocks().saturating_sub(floor);
     let wanted = u64::from(request.journal_blocks).min(spare / JOURNAL_PART);
     let wanted = wanted.min(long.saturating_sub(long_floor(floor)));
-    // What fits best may be wedged between runs: then the longest there is.
+    // The best fit may lie between runs; the longest extent is used then.
     let is_clear = |best: &Extent| best.start().plus(wanted) <= run_zone(cx.volume_blocks);
     let best = trees.free.find(wanted, cache, pins)?.filter(is_clear);
     let longest = trees.free.find(cx.volume_blocks, cache, pins)?;
@@ -291,7 +290,7 @@ fn take_journal(
         loans.read(client, pool, trees, cache, pins)?;
         loans.add(extent)?;
         let part = PoolPart { pool, start: extent.start().0, count: extent.len() as u32 };
-        lent.push(PoolPartRecord::new(part)).expect("it is the second plan");
+        lent.push(PoolPartRecord::new(part)).expect("the answer has room in the second plan");
     }
     stored.journal_blocks = (blocks.len() as u16).into();
     emit_loan(request.number, &lent, answer);

@@ -1,29 +1,27 @@
-//! Blocks that mounts were lent and don't need, asked back when others need them.
+//! Recall of unused loans when a client needs the space.
 //!
 //! ```text
-//!              asked           it has some          they are back
+//!              recall sent     has blocks           blocks returned
 //!   Unknown ---------> Asked -------------> Coming ---------------> Unknown
-//!      ^                 | it has none
-//!      |  lent blocks    v
+//!      ^                 | has none
+//!      |  new loan       v
 //!      +--------------- None
 //! ```
 //!
-//! Mounts borrow ahead, so on a full volume what is left may be with those who write nothing. A
-//! loan that finds nothing to lend therefore doesn't end at once: all other mounts are asked, and
-//! it waits for what they give back.
+//! Clients borrow ahead, so on a full volume idle clients may hold the remaining space. A loan that
+//! finds no space therefore does not fail at once: the leader sends a recall to all other clients,
+//! and the loan waits for the blocks that they return.
 //!
 //! # Invariants
 //!
-//! * It waits only for what is on its way: an answer, blocks that were announced, extents that are
-//!   being entered into the free trees, or a compaction. It waits at most [`Timer::Recall`], or
-//!   [`RECLAIM_MAX`] if a request on the mount waits for it.
-//! * A mount that had nothing is not asked again before it was lent blocks, or a moment has passed,
-//!   in which it may have deleted something. So on a volume that is really full hardly anybody
-//!   waits, and nothing goes round.
-//! * What is known of mounts dies with the term. They are asked again by the next server, and what
-//!   they were asked before does no harm.
-//!
-//! What this module deliberately doesn't know: what a mount needs.
+//! * A loan waits only for work in progress: the answer to a recall, announced blocks, the draining
+//!   of freed extents, or a compaction. It waits at most [`Timer::Recall`], or [`RECLAIM_MAX`] if a
+//!   request on the mount waits for it.
+//! * A client that had nothing gets no further recall until it receives a loan, or until a short
+//!   delay has passed in which it may have deleted files. On a volume that is really full, loans
+//!   therefore rarely wait and recalls do not loop.
+//! * The recall state ends with the term. The next leader sends new recalls, and the old ones are
+//!   harmless.
 
 use super::loan::{LoanState, Short};
 use super::table::{Stage, Work};
@@ -47,7 +45,7 @@ fn is_awaited(loan: &LoanState) -> bool {
     loan.lacks.is_some() && !matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Prefetch)
 }
 
-/// How badly compaction is needed for a loan.
+/// The urgency of compaction for a loan.
 fn pressure(loan: &LoanState) -> Option<Pressure> {
     let deletes = matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Delete);
     loan.lacks.map(|pool| match pool == Pool::Runs && deletes {
@@ -57,8 +55,8 @@ fn pressure(loan: &LoanState) -> Option<Pressure> {
 }
 
 impl Server<'_> {
-    /// A loan has found nothing to lend. It goes on when there is more, or when there is nothing to
-    /// wait for.
+    /// Called when a loan has found no space. It resumes when more is free, or when there is
+    /// nothing to wait for.
     pub(in crate::server) fn on_short(&mut self, now: Instant, index: usize) {
         let slot = &self.office.table.slots[index];
         let (client, short) = (slot.client, slot.loan.short);
@@ -80,7 +78,7 @@ impl Server<'_> {
         self.office.table.ready(index);
     }
 
-    /// Whether this is a loan that is to find nothing at first, for a test.
+    /// Whether fault injection makes this loan's first attempt find no space.
     pub(in crate::server) fn is_made_short(&mut self, index: usize) -> bool {
         let slot = &self.office.table.slots[index];
         let is_new = matches!(slot.work, Work::Loan) && slot.loan.short.is_none();
@@ -94,13 +92,13 @@ impl Server<'_> {
         !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
     }
 
-    /// Has garbage compacted now.
+    /// Starts on-demand compaction.
     fn press(&mut self, pressure: Pressure) {
         let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
         self.office.planner.reclaim.press(pressure, seq);
     }
 
-    /// Asks all mounts but this one for what they don't need.
+    /// Sends a recall to all clients except `but`.
     fn recall(&mut self, now: Instant, but: ClientId) {
         let until = self.timers.after(now, Timer::Recall);
         for member in self.office.members.all_mut() {
@@ -116,7 +114,7 @@ impl Server<'_> {
         }
     }
 
-    /// A mount has answered that so many blocks come back.
+    /// Handles a client's answer that it is returning this many blocks.
     pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
         let until = self.timers.after(now, Timer::Recall);
         if let Some(member) = self.office.members.find(client) {
@@ -127,8 +125,7 @@ impl Server<'_> {
         }
     }
 
-    /// A loan was carried out: the mount may have blocks to spare again, and may have given some
-    /// back.
+    /// Called after a loan. The client may have unused blocks again, and may have returned some.
     pub(in crate::server) fn on_lent(&mut self, index: usize) {
         let slot = &self.office.table.slots[index];
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
@@ -150,37 +147,37 @@ impl Server<'_> {
         }
     }
 
-    /// Whether there may soon be more to lend.
+    /// Whether more space may soon be free.
     fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
         let planner = &self.office.planner;
-        let is_compacting = planner.reclaim.patience().is_some()
+        let is_compacting = planner.reclaim.effort().is_some()
             || planner.is_at_work()
             || !self.office.merger.inputs().is_empty();
         let entering = &self.office.course.entering;
-        let is_entering =
+        let is_draining =
             (!entering.is_over || entering.is_cut) && !self.store.trees.freed.is_empty();
         let waits = |client| {
             self.office.table.slots.iter().any(|slot| {
                 slot.client == client && slot.stage != Stage::Free && slot.loan.short.is_some()
             })
         };
-        is_entering
+        is_draining
             || (awaits_compaction && is_compacting)
             || self.office.course.returned > self.office.course.confirmed
             || self.office.members.all().iter().any(|member| match member.spare {
                 Spare::Asked(until) => now < until,
-                // Who waits for blocks gives none back meanwhile.
+                // A client that waits for blocks returns none meanwhile.
                 Spare::Coming(until) => now < until && !waits(member.client),
                 Spare::Unknown | Spare::None(_) => false,
             })
     }
 
-    /// When a loan has waited long enough.
+    /// The earliest deadline of the loans that wait for space.
     pub(in crate::server) fn recalls_until(&self) -> Option<Instant> {
-        if self.office.table.held() == 0 {
+        if self.office.table.throttled() == 0 {
             return None;
         }
-        let held = self.office.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
-        held.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
+        let throttled = self.office.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
+        throttled.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
     }
 }

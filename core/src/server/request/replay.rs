@@ -1,27 +1,26 @@
-//! A replay: what a client has written into its journal, and never sent, is recorded for it.
+//! Journal replay: commits the entries that a client wrote to its journal but never sent.
 //!
 //! ```text
-//!   read the four entries --> the newest whose base is what the record calls void --> record it
-//!     ^                         | there is none                                           |
-//!     |                         +--> the journal is over                                  |
+//!   read the four entries --> pick the newest whose base equals entries_void ------> record it
+//!     ^                         | none                                                    |
+//!     |                         +--> the journal is finished                              |
 //!     +-----------------------------------------------------------------------------------+
 //! ```
 //!
-//! That is two entries at the most: of a transaction that was on its way, and of the open one.
+//! At most two entries are recorded: one of a transaction in flight, and one of the open
+//! transaction.
 //!
 //! # Invariants
 //!
-//! * It comes after the mark of an eviction, in the same commit or a later one, or after a
-//!   farewell: a client of which an entry is recorded is never served again.
-//! * An entry is recorded as a transaction is, in one plan with its number. Its runs stay where
-//!   they are, so a replay needs no space.
-//! * A block that can't be read is not the journal's end: the replay fails, and is tried again. One
-//!   that holds no entry is read [`READS`] times before that is believed.
-//! * An entry that can't be recorded is told of, and the one before it is taken.
-//! * One plan ends the journal and the client's open transaction. Before that nothing is taken from
-//!   the client, and no feed passes what its entries bear.
-//!
-//! What this module deliberately doesn't know: why the client sends no more.
+//! * A replay follows the eviction mark, in the same or a later commit, or a farewell. A client
+//!   with a replayed entry is never served again.
+//! * An entry is recorded like a transaction, in one plan with its number. Its runs stay in place,
+//!   so a replay needs no space.
+//! * An unreadable block does not end the journal: the replay fails and is retried. A block without
+//!   a valid entry is read [`READS`] times before it counts as empty.
+//! * An entry that cannot be recorded is reported, and the previous entry is used.
+//! * One plan ends the journal and the client's open transaction. Until then none of the client's
+//!   resources are released, and no feed advances past the sequence numbers of its entries.
 
 use super::transaction::{Written, describe, take_over};
 use super::{Context, Halt, client_record, open_seq};
@@ -35,40 +34,39 @@ use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Member;
 use zerocopy::IntoBytes;
 
-/// How often a block is read that isn't what it should be.
+/// The number of times that a block with invalid contents is read.
 const READS: u8 = 3;
 
-/// How far a replay is.
+/// The progress of a replay.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::server) struct Replay {
-    /// Blocks of entries before this one are read.
+    /// The index of the next entry block to read.
     at: u64,
-    /// How often the present step has met damage.
+    /// How often the current step has read invalid data.
     tries: u8,
-    /// The number of the entry to record, as far as is known. Its bytes are in the request's
-    /// buffer.
+    /// The number of the best entry found so far. Its bytes are in the request's buffer.
     newest: Option<u64>,
-    /// Entries from this one on can't be recorded.
+    /// Entries from this number on cannot be recorded.
     refused: Option<u64>,
-    /// The highest base that an entry has.
+    /// The highest base of any entry.
     base_max: u64,
-    /// A block that can't be read was given up.
+    /// An unreadable block was skipped.
     has_skipped: bool,
 }
 
-/// What a step of it has come to.
+/// The result of a replay step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Replayed {
     /// Nothing has changed.
     Nothing,
-    /// So many entries are recorded, by the newest of them.
+    /// This many entries were recorded, by recording the newest of them.
     Entries(u64),
-    /// The client has no journal any more; `is_whole`: nothing shows that an entry is lost.
-    All { is_whole: bool },
+    /// The journal is finished. `is_complete` is false if there is evidence of a lost entry.
+    All { is_complete: bool },
 }
 
 impl Replay {
-    /// Does the next part. `buffer` has room for a block, and stays as it is until the next call.
+    /// Runs the next step. `buffer` holds at least one block, and must be preserved between calls.
     pub(in crate::server) fn step(
         &mut self,
         cx: &mut Context<'_, '_>,
@@ -84,8 +82,8 @@ impl Replay {
         if self.newest.is_none() {
             end(cx, member, record)?;
             let has_gap = self.base_max > record.entries_void.get();
-            let is_whole = !has_gap && !self.has_skipped && self.refused.is_none();
-            return Ok(Replayed::All { is_whole });
+            let is_complete = !has_gap && !self.has_skipped && self.refused.is_none();
+            return Ok(Replayed::All { is_complete });
         }
         let entry = JournalEntry::parse(buffer, &record.nonce).expect("it was parsed before");
         let replayed = match record_entry(cx, member.client, record, &entry) {
@@ -109,7 +107,7 @@ impl Replay {
         self.tries < READS
     }
 
-    /// Reads the next block for entries.
+    /// Reads the next entry block.
     fn read(
         &mut self,
         cx: &mut Context<'_, '_>,
@@ -125,19 +123,19 @@ impl Replay {
             return Ok(());
         };
         let at = BlockRef::new(journal.start().plus(self.at), member.client.0);
-        let gives_up = member.gives_up_journal || is_active(Mutant::ReadErrorEndsJournal);
+        let skips_errors = member.gives_up_journal || is_active(Mutant::ReadErrorEndsJournal);
         match cache.get(at, Magic::JournalEntry, cx.pins) {
             Ok(frame) => self.consider(&cache.block(frame).0, record, buffer),
             Err(Stop::Fail(Error::Corrupt { .. })) if self.tries_again() => return Ok(()),
             Err(Stop::Fail(Error::Corrupt { .. })) => {}
-            Err(Stop::Fail(Error::Io { .. })) if gives_up => self.has_skipped = true,
+            Err(Stop::Fail(Error::Io { .. })) if skips_errors => self.has_skipped = true,
             Err(stop) => return Err(stop.into()),
         }
         (self.at, self.tries) = (self.at + 1, 0);
         Ok(())
     }
 
-    /// Keeps the entry in these bytes, if it is the one to record so far.
+    /// Copies the entry in `bytes` to `buffer` if it is the best candidate so far.
     fn consider(&mut self, bytes: &[u8], record: &ClientRecord, buffer: &mut [u8]) {
         let Ok(entry) = JournalEntry::parse(bytes, &record.nonce) else { return };
         self.base_max = self.base_max.max(entry.base);
@@ -170,8 +168,8 @@ fn record_entry(
     Ok(())
 }
 
-/// The client has no journal any more: what is left of its blocks is a loan like others. The
-/// transaction of one that is evicted ends here; a farewell sees to that itself.
+/// Ends the client's journal; its remaining blocks become an ordinary loan. Also closes the
+/// transaction of an evicted client. A farewell does that itself.
 fn end(
     cx: &mut Context<'_, '_>,
     member: &mut Member,

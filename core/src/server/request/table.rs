@@ -1,13 +1,9 @@
-//! The requests that are under way.
+//! The table of requests in progress.
 //!
 //! # Invariants
 //!
-//! * A request that can run is in the queue once, and those in it run in its order: first come,
-//!   first served.
-//! * What a request has of the cache is released when it joins a commit, ends, or dies with its
-//!   term.
-//!
-//! What this module deliberately doesn't know: what requests do.
+//! * A request in `Stage::Ready` is in `queue` exactly once. Requests run in FIFO order.
+//! * A request's pins are released when it joins a commit, ends, or is dropped with its term.
 
 use super::eviction::{EvictState, Note};
 use super::load::Loading;
@@ -24,54 +20,53 @@ use crate::net::{SessionId, Ticket};
 use crate::server::limits::ServerLimits;
 use outrider_hal::StreamId;
 
-/// What a request is about.
+/// The kind of a request.
 #[derive(Debug)]
 pub(in crate::server) enum Work {
-    /// Reads what is recorded of clients.
+    /// Loads the client records.
     Load(Loading),
-    /// Enters freed extents into the free trees.
+    /// Drains freed extents into the free trees.
     EnterFreed,
-    /// Frees what leaders who are gone might have written, from this list on.
+    /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
-    /// Chooses what is to be merged, and by whom.
+    /// Picks the next compaction.
     Compact,
-    /// Merges runs.
+    /// Runs the local compaction.
     Merge,
-    /// What has come of a client's compaction; why it was given up, once that is recorded.
+    /// Records a client's compaction result. `failed` is set once a failure is recorded.
     Compacted { failed: Option<ErrorCode> },
-    /// A client compacts nothing, and can be asked for so many at a time.
+    /// A client has no compaction in progress, and accepts this many concurrent jobs.
     CompactReady { at_once: u8 },
-    /// Gives back what a client was lent for a compaction that it has not begun.
+    /// Frees the space of a compaction that the client did not start.
     GiveBack { place: u8 },
     /// Records a new client.
     Greet { stream: StreamId, nonce: [u8; 16], machine: Machine, client: ClientId },
     /// A loan.
     Loan,
-    /// A transaction; the next one's number, once it was carried out.
+    /// A transaction. Once it is executed, `seq_next` is the number of the next one.
     Transaction { seq_next: Seq },
     /// A farewell.
     Farewell,
     /// An eviction.
     Evict(EvictState),
-    /// Records something else that has become known of a client.
+    /// Updates a client's record.
     Note(Note),
 }
 
-/// Where a request is.
+/// The state of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Stage {
     /// The slot is free.
     Free,
     /// It can run.
     Ready,
-    /// It waits for the cache, or for whoever it belongs to.
+    /// It waits for the cache, or for its owner to wake it.
     Parked,
-    /// It is held back until level 0 has shrunk, what was freed before is entered, or there is more
-    /// to lend.
+    /// It is throttled until level 0 shrinks, the freed lists are drained, or more space is free.
     Held,
-    /// It was carried out, and is answered when this commit is durable.
+    /// It was executed, and is answered when this commit is confirmed.
     Joined(CommitNo),
-    /// It has met a damaged block, and is refused after this reading of the claims.
+    /// It read a corrupt block, and is refused after the claim check with this number.
     Doubted(u64),
 }
 
@@ -81,9 +76,9 @@ pub(in crate::server) struct Slot<'m> {
     pub(in crate::server) pins: Pins<'m>,
     pub(in crate::server) stage: Stage,
     pub(in crate::server) work: Work,
-    /// How far a loan is.
+    /// The progress of a loan.
     pub(in crate::server) loan: LoanState,
-    /// How far the replay is that an eviction or a farewell makes.
+    /// The progress of the journal replay of an eviction or a farewell.
     pub(in crate::server) replay: Replay,
     pub(in crate::server) client: ClientId,
     pub(in crate::server) asked: Option<(SessionId, Ticket)>,
@@ -93,14 +88,14 @@ pub(in crate::server) struct Slot<'m> {
     pub(in crate::server) payload_len: usize,
 }
 
-/// The requests.
+/// The request table and its run queue.
 pub(in crate::server) struct Table<'m> {
     pub(in crate::server) slots: &'m mut [Slot<'m>],
     queue: &'m mut [u32],
     queue_at: usize,
     queue_len: usize,
-    /// Requests in [`Stage::Held`].
-    held: u32,
+    /// The number of requests in [`Stage::Held`].
+    throttled: u32,
 }
 
 impl<'m> Table<'m> {
@@ -133,10 +128,16 @@ impl<'m> Table<'m> {
             payload: bytes.next().expect("as many as slots"),
             payload_len: 0,
         })?;
-        Ok(Table { slots, queue: arena.slice(count, |_| 0)?, queue_at: 0, queue_len: 0, held: 0 })
+        Ok(Table {
+            slots,
+            queue: arena.slice(count, |_| 0)?,
+            queue_at: 0,
+            queue_len: 0,
+            throttled: 0,
+        })
     }
 
-    /// Begins a request, which can run from now on.
+    /// Begins a request and queues it.
     pub(in crate::server) fn begin(
         &mut self,
         work: Work,
@@ -153,7 +154,7 @@ impl<'m> Table<'m> {
         Ok(index)
     }
 
-    /// The request can run.
+    /// Queues the request to run.
     pub(in crate::server) fn ready(&mut self, index: usize) {
         self.slots[index].stage = Stage::Ready;
         let at = (self.queue_at + self.queue_len) % self.queue.len();
@@ -161,24 +162,24 @@ impl<'m> Table<'m> {
         self.queue_len += 1;
     }
 
-    /// The request is held back.
+    /// Throttles the request.
     pub(in crate::server) fn hold(&mut self, index: usize) {
         self.slots[index].stage = Stage::Held;
-        self.held += 1;
+        self.throttled += 1;
     }
 
-    /// It is so no more.
+    /// Queues a throttled request again.
     pub(in crate::server) fn let_go(&mut self, index: usize) {
-        self.held -= 1;
+        self.throttled -= 1;
         self.ready(index);
     }
 
-    /// How many are held back.
-    pub(in crate::server) fn held(&self) -> u32 {
-        self.held
+    /// The number of throttled requests.
+    pub(in crate::server) fn throttled(&self) -> u32 {
+        self.throttled
     }
 
-    /// The cache has woken this request.
+    /// Called when the cache has woken this request.
     pub(in crate::server) fn wake(&mut self, id: RequestId) {
         let index = (id.index as usize).wrapping_sub(1);
         if self.slots.get(index).is_some_and(|slot| slot.id == id && slot.stage == Stage::Parked) {
@@ -197,12 +198,12 @@ impl<'m> Table<'m> {
         Some(index)
     }
 
-    /// Ends all of a term.
+    /// Drops all requests at the end of a term.
     pub(in crate::server) fn clear(&mut self, cache: &mut Cache<'_>) {
         for slot in self.slots.iter_mut().filter(|slot| slot.stage != Stage::Free) {
             cache.release(&mut slot.pins);
             slot.stage = Stage::Free;
         }
-        (self.queue_len, self.held) = (0, 0);
+        (self.queue_len, self.throttled) = (0, 0);
     }
 }

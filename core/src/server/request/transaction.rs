@@ -1,13 +1,12 @@
-//! A transaction: runs that a client has written, what it has used of its loans, and what it frees.
+//! The transaction handler: records a client's runs, the loans that it used, and the extents that
+//! it freed.
 //!
 //! # Invariants
 //!
-//! * It is one plan, which also closes the client's open transaction and opens the next, and makes
-//!   the entries of its journal void that it covers.
-//! * What the client says is checked against what it was lent, never the other way round.
-//! * Its runs have arrived: see [`arrival`](super::verify_runs).
-//!
-//! What this module deliberately doesn't know: what is in the runs.
+//! * A transaction is one plan. The plan also closes the client's open transaction, opens the next,
+//!   and voids the journal entries that the transaction covers.
+//! * The transaction is validated against the client's loans, never the other way round.
+//! * Its runs are on this device: see [`verify_runs`](super::verify_runs).
 
 use super::verify_runs::have_arrived;
 use super::{
@@ -29,33 +28,33 @@ use crate::store::loans::Loans;
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// A client's next transaction, as one that it has sent opens it.
+/// The next transaction of a client, which is opened when the previous one is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Opened {
-    /// Now, with this floor. The client has so many blocks for data left that it was lent.
+    /// Opened by this attempt, with this floor. `has` is the client's remaining lent data blocks.
     Now { seq_next: Seq, floor: Seq, has: u64 },
-    /// Before, perhaps in the open commit.
+    /// Opened earlier, possibly in the open commit.
     Before { seq_next: Seq },
 }
 
-/// What a client has written, as a transaction or an entry of its journal tells it.
+/// A client's changes, from a transaction or a journal entry.
 pub(super) struct Written<'p> {
     /// Oldest first.
     pub(super) runs: &'p [RunRecord],
-    /// What their blocks were lent as.
+    /// The pool that the runs' blocks were lent from.
     pub(super) pool: Pool,
     pub(super) used: PoolParts<'p>,
     pub(super) freed: PoolParts<'p>,
 }
 
 impl Written<'_> {
-    /// The loans that it takes of, in the order of the sets in [`Scratch`].
+    /// The pools that it uses, in the order of the sets in [`Scratch`].
     fn pools(&self) -> [Pool; 4] {
         POOLS.map(|pool| if pool == Pool::Runs { self.pool } else { pool })
     }
 }
 
-/// Carries out a transaction.
+/// Executes a transaction.
 pub(in crate::server) fn transaction(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -77,14 +76,14 @@ pub(in crate::server) fn transaction(
     take_over(cx, client, &written)?;
     let seq_next = cx.store.trees.next_seq;
     let order = if is_active(Mutant::RunsInClientsOrder) { request.seq } else { seq_next };
-    // What the client has changed since it put this together bears a number above this one's. It
-    // may be less than the next one's, of which the client has yet to hear.
+    // The client's changes since it built this transaction have higher numbers than this one. They
+    // may be lower than `seq_next`, which the client does not know yet.
     let floor = if is_active(Mutant::StableTooEarly) { seq_next } else { request.seq.next() };
     let value = OpenSeq { floor: floor.0.into() };
     let done = TransactionDone {
         number: request.number,
         seq_next,
-        // This and the root are told as of the commit that is confirmed when it is answered.
+        // This field and the root are filled in from the confirmed commit when the answer is sent.
         seq_stable: Seq(0),
         root: ManifestRoot::default(),
     };
@@ -100,7 +99,7 @@ pub(in crate::server) fn transaction(
     edits.insert(open_seq(client, seq_next), value.as_bytes());
     keep_answer(client, &stored, (ClientPart::TransactionAnswer, &cx.scratch.answer), &mut edits);
     match cx.store.make(&edits, cx.pins) {
-        // All else that it changes was read before.
+        // Only the open transaction can be missing: all other keys were read before.
         Err(Stop::Fail(Error::NotFound)) => return Err(Halt::Refuse(ErrorCode::Stale)),
         made => made?,
     }
@@ -108,8 +107,8 @@ pub(in crate::server) fn transaction(
     Ok(Opened::Now { seq_next, floor, has: cx.scratch.loans[Pool::Data as usize - 1].count() })
 }
 
-/// Checks what a client has written. Leaves what remains of its loans, and what it frees, in the
-/// scratch.
+/// Validates a client's changes. Leaves its remaining loans and its freed extents in the scratch
+/// memory.
 pub(super) fn take_over(
     cx: &mut Context<'_, '_>,
     client: ClientId,
@@ -128,7 +127,7 @@ pub(super) fn take_over(
     }
 }
 
-/// Describes what that changes in the trees. `order` is a number that is drawn for it.
+/// Adds the edits for a client's changes. `order` is the sequence number allocated for them.
 pub(super) fn describe<'a>(
     client: ClientId,
     written: &Written<'a>,
@@ -147,14 +146,14 @@ pub(super) fn describe<'a>(
     }
 }
 
-/// Where a run stands in level 0. The number of the transaction that was opened when it was
-/// recorded counts up with each that is.
+/// The key of a run in level 0. `opened`, the number of the transaction opened when the run was
+/// recorded, increases with each recorded transaction.
 fn run_key(first: KeyBytes, opened: Seq, index: usize) -> ManifestKey {
     let order = opened.0 * RUNS_MAX as u64 + index as u64;
     ManifestKey { level: 0, first, order: order.into() }
 }
 
-/// Collects what a transaction frees: extents of files, none twice.
+/// Collects the extents that a transaction frees. They must be file data, and disjoint.
 fn check_freed(
     written: &Written<'_>,
     volume_blocks: u64,
@@ -175,7 +174,7 @@ fn check_freed(
     }
 }
 
-/// Takes out of a client's loans what a transaction has used of them.
+/// Removes from a client's loans what a transaction has used.
 fn use_loans(
     written: &Written<'_>,
     volume_blocks: u64,

@@ -1,16 +1,13 @@
-//! Whether the runs that a client names stand on the device of this server.
+//! Verification that a client's runs are on this server's device.
 //!
-//! A mount whose device is exchanged for a copy of it, by a path that leads to a snapshot for one,
-//! notices that within a lease. Until then it writes to the copy, and hands over what it has
-//! written.
+//! If a client's device is replaced by a copy, for example by a path that leads to a snapshot, the
+//! client detects that within a lease. Until then it writes to the copy and submits those runs.
 //!
 //! # Invariants
 //!
-//! * A run of a client enters the manifest only after its last block was read here. Clients write
-//!   the blocks of a run in their order, and devices are exchanged between two writes: what comes
-//!   before it has arrived too.
-//!
-//! What this module deliberately doesn't know: what is in the runs.
+//! * A client's run enters the manifest only after the server has read its last block. Clients
+//!   write a run's blocks in order, and a device is replaced between two writes, so the earlier
+//!   blocks are present too.
 
 use crate::block::{Cache, Pins};
 use crate::error::{Error, Stop};
@@ -18,7 +15,7 @@ use crate::format::records::ManifestEntry;
 use crate::lsm::manifest::Run;
 use crate::mutant::{Mutant, is_active};
 
-/// Whether all these runs have arrived. They have been checked against the volume's size.
+/// Whether all these runs are on the device. The caller has checked them against the volume's size.
 pub(super) fn have_arrived<'e>(
     entries: impl Iterator<Item = &'e ManifestEntry> + Clone,
     cache: &mut Cache<'_>,

@@ -1,38 +1,36 @@
-//! Readers of older roots, and what is pinned for them.
+//! Readers of older roots, and their pins.
 //!
 //! ```text
 //!   New             that commit is confirmed: answered           Renew with a root
-//!   ----> Asked(the commit under way) -----------> Any root ------------------------> That root
+//!   ----> Asked(the current commit) -------------> Any root ------------------------> That root
 //!              |                                      |   ^ Renew                     |   ^ Renew
 //!              |                                      |   +---                        |   +---
 //!              +------------------+-------------------+---------------+---------------+
 //!                                 v                                   v
-//!                     its lease is over, or End      all: the store had to give up what it kept,
-//!                                                    space is short, or the term is over
+//!                     its lease expires, or End      all: the store dropped its deferred frees,
+//!                                                    space is short, or the term has ended
 //! ```
 //!
-//! A reader is no client: nothing is recorded of it, it is lent nothing, and nobody waits for it.
-//! It reads the device by itself. What it asks for is that what it reads isn't used again; see the
-//! store's `kept` for how that is done.
+//! A reader is not a client: it has no record and no loans, and nothing waits for it. It reads the
+//! device directly. Its pin only prevents the reuse of the blocks that it reads; see the store's
+//! `deferred_frees`.
 //!
 //! # Invariants
 //!
-//! * A pin that is answered for holds from the commit that the answer names on, without a break, as
-//!   long as asking for more of it succeeds. It is answered for when that commit is confirmed.
-//! * A pin holds no longer than its lease after its reader was heard last, whatever the reader
-//!   does. The readers are bounded, and so is what is noted for all of them together.
-//! * Nobody is refused space for the sake of readers: below [`keep_floor`] there are no pins, and
-//!   there are none any more when a request finds too little.
-//! * The root that a reader has chosen stays the one it reads.
-//! * All of this is a term's, and a number is given out once: a reader that comes to another leader
-//!   is told that it has no pin.
+//! * A granted pin holds without interruption from the commit named in the answer, for as long as
+//!   renewals succeed. It is granted when that commit is confirmed.
+//! * A pin expires one lease after the reader's last message. The number of readers is bounded, and
+//!   so is the number of lists deferred for them.
+//! * No request is refused space because of readers: no pins exist below [`keep_floor`], and all
+//!   are revoked when a request finds too little space.
+//! * A reader cannot change the root that it has chosen.
+//! * Pins belong to one term, and pin numbers are never reused. Another leader answers that the pin
+//!   does not exist.
 //!
-//! A reader that was told after it had read a block that its pin holds, and that finds no root of a
-//! later term in the ring after that, knows that the block was not used again before it was read:
-//! this leader answers for its own term, and a later one writes nothing that an older root leads to
-//! before a root of its own is durable. No clock is needed for that.
-//!
-//! What this module deliberately doesn't know: what readers read.
+//! Suppose that a reader reads a block, then renews its pin successfully, and then finds no root of
+//! a later term in the ring. The block cannot have been reused before the read: this leader
+//! guarantees that for its own term, and a later leader overwrites nothing that an older root
+//! references before its own root is durable. The argument needs no clock.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
@@ -52,21 +50,20 @@ pub(in crate::server) struct Reader {
     pub(in crate::server) number: u64,
     /// The oldest commit whose root it may read.
     since: CommitNo,
-    /// The commit of the root that it reads, and the lowest number of runs that aren't in it, once
-    /// it has chosen.
+    /// Once it has chosen: the commit of its root, and the lowest run id that is not in that root.
     chosen: Option<(CommitNo, RunId)>,
     until: Instant,
-    /// It waits for the first answer.
+    /// Its first request, until that is answered.
     asked: Option<Asked>,
 }
 
-/// Who waits for an answer.
+/// A request that waits for its answer.
 type Asked = (SessionId, Ticket);
 
 /// The readers.
 pub(in crate::server) struct Readers<'m> {
     places: &'m mut [Option<Reader>],
-    /// Numbers given out.
+    /// The last pin number assigned.
     numbers: u64,
 }
 
@@ -78,7 +75,7 @@ impl<'m> Readers<'m> {
         Ok(Readers { places: arena.slice(limits.readers_max.into(), |_| None)?, numbers: 0 })
     }
 
-    /// There are none any more.
+    /// Drops all readers.
     pub(in crate::server) fn reset(&mut self) {
         self.places.fill(None);
     }
@@ -87,7 +84,7 @@ impl<'m> Readers<'m> {
         self.places.iter().flatten()
     }
 
-    /// Lets in a reader of roots of this commit and later ones.
+    /// Adds a reader of the roots from commit `since` on.
     pub(in crate::server) fn begin(
         &mut self,
         since: CommitNo,
@@ -102,7 +99,7 @@ impl<'m> Readers<'m> {
         Ok(())
     }
 
-    /// Goes on with a reader, which may have chosen a root up to this newest one.
+    /// Renews a reader's pin. The reader may choose a root no newer than `newest`.
     pub(in crate::server) fn renew(
         &mut self,
         number: u64,
@@ -123,7 +120,7 @@ impl<'m> Readers<'m> {
         Ok(*reader)
     }
 
-    /// Lets a reader go.
+    /// Removes a reader.
     pub(in crate::server) fn end(&mut self, number: u64) -> Result<Reader, ErrorCode> {
         let is_it =
             |place: &&mut Option<Reader>| place.is_some_and(|reader| reader.number == number);
@@ -131,14 +128,14 @@ impl<'m> Readers<'m> {
         place.and_then(Option::take).ok_or(ErrorCode::NotFound)
     }
 
-    /// Lets one go whose lease is over, or any if all are to.
+    /// Removes and returns one reader whose lease has expired, or any reader if `all` is set.
     pub(in crate::server) fn expire(&mut self, now: Instant, all: bool) -> Option<Reader> {
         let is_over =
             |place: &&mut Option<Reader>| place.is_some_and(|reader| all || reader.until <= now);
         self.places.iter_mut().find(is_over).and_then(Option::take)
     }
 
-    /// What all of them may come to.
+    /// The roots and runs that any reader may reach.
     pub(in crate::server) fn keeping(&self) -> Option<Keeping> {
         let any = (CommitNo(u64::MAX), RunId(u64::MAX));
         let chosen = || self.all().map(|reader| reader.chosen.unwrap_or(any));
@@ -149,14 +146,14 @@ impl<'m> Readers<'m> {
         })
     }
 
-    /// When the next lease is over.
+    /// When the next lease expires.
     pub(in crate::server) fn timeout(&self) -> Option<Instant> {
         self.all().map(|reader| reader.until).min()
     }
 }
 
 impl Server<'_> {
-    /// Carries out what a reader asks for.
+    /// Handles a reader's pin request.
     pub(in crate::server) fn on_pin(
         &mut self,
         now: Instant,
@@ -181,7 +178,7 @@ impl Server<'_> {
                 Err(error) => Outcome::Failed(error, None),
             },
         };
-        // A reader that is gone doesn't wait.
+        // The reader may have disconnected.
         let _ = self.sessions.answer(session, ticket, &outcome);
     }
 
@@ -191,7 +188,7 @@ impl Server<'_> {
         }
         let until = self.timers.after(now, Timer::Pin);
         self.office.readers.begin(self.store.commit_now(), until, Some(asked))?;
-        self.keep_for_readers();
+        self.update_pinned_range();
         if self.store.open_commit().is_some() {
             self.timers.start(now, Timer::Gather);
         }
@@ -208,13 +205,13 @@ impl Server<'_> {
         if term != self.store.term() {
             return Err(ErrorCode::NotFound);
         }
-        // A root may be read that is durable and not confirmed yet. All its runs have numbers that
-        // were given out by now.
+        // A reader may choose a root that is durable but not yet confirmed. The ids of all its runs
+        // have been assigned by now.
         let newest = self.office.course.confirmed.next();
         let chosen = commit.map(|commit| (commit, self.store.trees.next_run));
         let until = self.timers.after(now, Timer::Pin);
         let reader = self.office.readers.renew(number, chosen, newest, until)?;
-        self.keep_for_readers();
+        self.update_pinned_range();
         Ok(reader.pin(term, self.timers.lasts(Timer::Pin).as_millis()))
     }
 
@@ -223,11 +220,11 @@ impl Server<'_> {
             return Err(ErrorCode::NotFound);
         }
         let reader = self.office.readers.end(number)?;
-        self.keep_for_readers();
+        self.update_pinned_range();
         Ok(reader.pin(term, 0))
     }
 
-    /// Answers who waited for this commit.
+    /// Answers the readers that waited for this commit.
     pub(in crate::server) fn answer_readers(&mut self, commit: CommitNo) {
         let (term, lease) = (self.store.term(), self.timers.lasts(Timer::Pin).as_millis());
         for reader in self.office.readers.places.iter_mut().flatten() {
@@ -235,14 +232,14 @@ impl Server<'_> {
                 && let Some((session, ticket)) = reader.asked.take()
             {
                 let pin = Outcome::Done(ServerAnswer::Pin(reader.pin(term, lease)));
-                // One that is gone is forgotten with its lease.
+                // A reader that has disconnected is removed when its lease expires.
                 let _ = self.sessions.answer(session, ticket, &pin);
             }
         }
     }
 
-    /// Forgets readers whose lease is over; and all of them, if what was kept for them is lost or
-    /// wanted.
+    /// Removes the readers whose lease has expired. Removes all readers if the deferred frees were
+    /// dropped, or if their space is needed.
     pub(in crate::server) fn step_readers(&mut self, now: Instant) {
         let is_wanted = self.store.kept.blocks() > 0 && self.is_short_of_space();
         let is_lost = self.store.kept.take_lost() || is_wanted;
@@ -256,11 +253,11 @@ impl Server<'_> {
             }
         }
         if has_changed {
-            self.keep_for_readers();
+            self.update_pinned_range();
         }
     }
 
-    /// A request has found too little space: there are no readers any more, if that helps.
+    /// Called when a request has found too little space. Revokes all pins if that frees any.
     pub(in crate::server) fn give_up_readers(&mut self, now: Instant) {
         if self.store.kept.blocks() > 0 {
             self.store.kept.give_up();
@@ -269,7 +266,7 @@ impl Server<'_> {
         }
     }
 
-    /// What was kept for readers, and isn't any more, is entered into the free trees.
+    /// Passes the lists that are no longer deferred to the drain.
     pub(in crate::server) fn enter_released(&mut self) {
         if let Some(first) = self.store.kept.take_released() {
             self.office.course.entering.on_released(first, self.store.commit_now());
@@ -280,7 +277,7 @@ impl Server<'_> {
         self.store.trees.free.free_blocks() < keep_floor(self.config.volume.blocks())
     }
 
-    fn keep_for_readers(&mut self) {
+    fn update_pinned_range(&mut self) {
         self.store.keep(self.office.readers.keeping());
     }
 }

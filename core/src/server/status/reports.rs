@@ -1,12 +1,9 @@
-//! What the server says of itself, of its clients, and of who waits for whom.
+//! Status reports about the server, its clients and lock waits.
 //!
 //! # Invariants
 //!
-//! * A report is made of what is in memory, at once: it waits for no client, no device and no
-//!   recovery.
-//! * Long ones come in parts. Between two of these anything may change.
-//!
-//! What this module deliberately doesn't know: who reads them.
+//! * A report is built at once from memory. It never waits for a client, the device or recovery.
+//! * Long reports are paginated. The state may change between pages.
 
 use crate::format::ClientId;
 use crate::format::wire::message::{
@@ -29,7 +26,7 @@ fn ms(time: Duration) -> u32 {
 impl Server<'_> {
     pub(in crate::server) fn statfs(&self) -> ServerAnswer<'static> {
         let (trees, blocks) = (&self.store.trees, self.config.volume.blocks());
-        // What mounts have borrowed ahead is there for whoever needs it.
+        // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.standing == Standing::Mounted;
         let lent: u64 =
             self.office.members.all().iter().filter(mounted).map(|member| member.lent).sum();
@@ -70,7 +67,7 @@ impl Server<'_> {
         self.sessions.sessions().filter(|(session, _)| self.sessions.is_up(*session)).count()
     }
 
-    /// Answers how clients stand, from this one on.
+    /// Answers with the state of the clients whose id is at least `from`.
     pub(in crate::server) fn report_clients(
         &mut self,
         now: Instant,
@@ -85,13 +82,13 @@ impl Server<'_> {
             }
             from = member.client.next();
         }
-        let list = ClientList::new(&list).expect("of our own making");
+        let list = ClientList::new(&list).expect("the server built this list");
         let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Clients(list)));
     }
 
     pub(in crate::server) fn next_member(&self, from: ClientId) -> Option<Member> {
-        let behind = self.office.members.all().iter().filter(|member| member.client >= from);
-        behind.min_by_key(|member| member.client).copied()
+        let later = self.office.members.all().iter().filter(|member| member.client >= from);
+        later.min_by_key(|member| member.client).copied()
     }
 
     fn client_status(&self, now: Instant, member: &Member) -> ClientStatusRecord {
@@ -124,7 +121,7 @@ impl Server<'_> {
         }
     }
 
-    /// Answers who waits for whom, without the first so many.
+    /// Answers with the lock waiters and holders, skipping the first `skip`.
     pub(in crate::server) fn report_waits(
         &mut self,
         now: Instant,
@@ -137,7 +134,7 @@ impl Server<'_> {
         let waits = locks.waiting().skip(skip).take(LIST_RECORDS_MAX).map(|wait| {
             let mut others = locks.holders(&wait.name).filter(|held| held.client != wait.client);
             let holder = others.next();
-            let ghost = holder.is_some_and(|holder| holder.ghost);
+            let is_retained = holder.is_some_and(|holder| holder.ghost);
             LockWaitRecord {
                 waiter: wait.client.into(),
                 holder: holder.map_or(ClientId(0), |holder| holder.client).into(),
@@ -145,12 +142,12 @@ impl Server<'_> {
                 name: wait.name.start().into(),
                 wanted: wait.wanted as u8,
                 held: holder.map_or(Mode::Null, |holder| holder.mode) as u8,
-                flags: if ghost { LockWaitRecord::GHOST } else { 0 },
+                flags: if is_retained { LockWaitRecord::GHOST } else { 0 },
                 reserved: [0; 14],
             }
         });
         let waits: Vec<_, LIST_RECORDS_MAX> = waits.collect();
-        let list = WaitList::new(&waits).expect("of our own making");
+        let list = WaitList::new(&waits).expect("the server built this list");
         let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Waits(list)));
     }
 }

@@ -1,4 +1,4 @@
-//! When a request may be answered: a server that serves, over a store that is driven by hand.
+//! Tests of when a request is answered, with a serving leader over a manually driven store.
 
 use super::super::request::eviction::{EvictState, evict};
 use super::super::request::freed::{COMMITS_MAX, Entering};
@@ -13,7 +13,7 @@ use crate::format::wire::message::{ClientRequest, Emitter, LoanRequest, Payload}
 use crate::server::request::table::{Stage, Work};
 use crate::{net, quorum};
 
-/// A server in office with this store.
+/// A serving leader with this store.
 fn serving(store: Store<'static>) -> Server<'static> {
     let config = ServerConfig {
         volume: volume(),
@@ -40,7 +40,7 @@ fn serving(store: Store<'static>) -> Server<'static> {
     server
 }
 
-/// Runs a loan request to where it waits, or ends.
+/// Runs a loan request until it waits or ends.
 fn ask(server: &mut Server<'_>, client: ClientId, request: &LoanRequest<'_>) -> Stage {
     let index = server.office.table.begin(Work::Loan, client).unwrap();
     let slot = &mut server.office.table.slots[index];
@@ -54,7 +54,7 @@ fn ask(server: &mut Server<'_>, client: ClientId, request: &LoanRequest<'_>) -> 
 }
 
 #[test]
-fn what_is_asked_again_is_answered_when_it_is_durable() {
+fn duplicate_request_is_answered_once_durable() {
     let mut rig = Rig::new(9);
     let (client, _) = rig.greet();
     rig.borrow(client, 1, [10, 0]).unwrap();
@@ -64,16 +64,16 @@ fn what_is_asked_again_is_answered_when_it_is_durable() {
     assert_eq!(ask(&mut server, client, &again), Stage::Joined(commit));
     assert!(
         server.timers.is_running(Instant(1), Timer::Gather),
-        "nobody else may want that commit"
+        "the duplicate must start the commit timer"
     );
 }
 
 #[test]
-fn a_loan_that_fails_halfway_answers_with_what_it_has() {
+fn loan_that_fails_halfway_returns_partial_result() {
     let mut rig = Rig::new(8);
     let (client, _) = rig.greet();
     let lent = rig.borrow(client, 1, [10, 0]).unwrap();
-    // Another has freed the same blocks: they are found first, and can't be lent twice.
+    // Another client has freed the same blocks. They are found first, and cannot be lent twice.
     let twice: Vec<Extent> =
         lent.iter().map(|lent| Extent::new(BlockNo(lent.start), lent.count.into())).collect();
     rig.put_freed(&twice);
@@ -84,7 +84,7 @@ fn a_loan_that_fails_halfway_answers_with_what_it_has() {
 }
 
 #[test]
-fn an_eviction_that_is_tried_again_waits_for_its_mark() {
+fn retried_eviction_waits_for_durable_mark() {
     let mut rig = Rig::new(10);
     let (client, seq) = rig.greet();
     for _ in 0..2 {
@@ -94,9 +94,9 @@ fn an_eviction_that_is_tried_again_waits_for_its_mark() {
     }
 }
 
-/// The last extent of all that are too old is the last that a commit has room for.
+/// The last overdue extent is also the last one that the commit has room for.
 #[test]
-fn nobody_waits_for_lists_that_are_gone() {
+fn drained_lists_do_not_throttle_requests() {
     let mut rig = Rig::new(11);
     let (client, _) = rig.greet();
     let whole = rig.take(4096).unwrap();
@@ -109,7 +109,7 @@ fn nobody_waits_for_lists_that_are_gone() {
         rig.turn();
     }
     let mut entering = Entering::NEW;
-    assert!(!rig.enter(&mut entering), "it has room for all of them");
+    assert!(!rig.enter(&mut entering), "one commit drains all lists");
     while rig.store.open_commit().is_none() {
         rig.turn();
     }

@@ -1,10 +1,10 @@
-//! What becomes of a volume on which an item block of some run can't be read.
+//! Tests of a volume on which one item block of a run is corrupt.
 
 use super::*;
 use crate::lsm::manifest::{self, Rank, Run};
 
 impl Rig {
-    /// All runs there are.
+    /// All runs in the manifest.
     fn runs(&mut self) -> Vec<Run> {
         let start = manifest::key(0, &Rank { order: 0, first: Key::MIN.into() });
         let (mut runs, mut from) = (Vec::new(), Some(start));
@@ -17,8 +17,8 @@ impl Rig {
         runs
     }
 
-    /// Damages the first item block of a run. The block as it was.
-    fn damage(&mut self, run: &Run) -> (u64, Block) {
+    /// Corrupts the first item block of a run. Returns its number and original contents.
+    fn corrupt(&mut self, run: &Run) -> (u64, Block) {
         let blkno = run.place().items(0).blkno.0;
         let block = self.disk[&blkno].clone();
         self.disk.get_mut(&blkno).unwrap().0[2000] ^= 1;
@@ -26,13 +26,13 @@ impl Rig {
     }
 }
 
-/// All else is merged as ever, however much comes. The damaged run stays as it is, between what is
-/// older and what is newer: once its block is as it was, all items are.
+/// All other runs are compacted as usual, however many arrive. The corrupt run keeps its position
+/// between older and newer data, so all items are correct once its block is restored.
 #[test]
-fn a_damaged_run_holds_nothing_up() {
+fn corrupt_run_does_not_block_compaction() {
     for (seed, level) in (0..12).zip([0, 1, 0, 2].into_iter().cycle()) {
         let mut rig = Rig::new(seed);
-        let damaged = loop {
+        let victim = loop {
             rig.record();
             if rig.rng.one_in(3) {
                 rig.merge_all();
@@ -42,7 +42,7 @@ fn a_damaged_run_holds_nothing_up() {
                 break *run;
             }
         };
-        let (blkno, block) = rig.damage(&damaged);
+        let (blkno, block) = rig.corrupt(&victim);
         for _ in 0..120 {
             rig.record();
             (0..rig.rng.below(300)).for_each(|_| rig.turn());

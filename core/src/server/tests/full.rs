@@ -1,4 +1,4 @@
-//! A full volume: what is lent of it, and how what is freed becomes free.
+//! Tests of loans and of draining freed extents on a full volume.
 
 use super::super::request::freed::{COMMITS_MAX, Entering};
 use super::super::request::greeting::greet;
@@ -45,7 +45,7 @@ impl Rig {
         greeted.unwrap()
     }
 
-    /// Asks for blocks for data and for runs. What is lent, if anything is.
+    /// Requests blocks for data and for runs. Returns the loan, or `None` without space.
     pub(super) fn borrow(
         &mut self,
         client: ClientId,
@@ -61,7 +61,7 @@ impl Rig {
         }
     }
 
-    /// Asks for a loan: what is lent, or why it is refused.
+    /// Requests a loan. Returns the extents, or the reason for the refusal.
     pub(super) fn ask_loan(
         &mut self,
         client: ClientId,
@@ -105,7 +105,7 @@ impl Rig {
         });
         match opened.unwrap() {
             Opened::Now { seq_next, .. } => seq_next,
-            Opened::Before { .. } => panic!("it is new"),
+            Opened::Before { .. } => panic!("the transaction is not a duplicate"),
         }
     }
 
@@ -125,7 +125,7 @@ impl Rig {
         found
     }
 
-    /// Enters what one commit has room for, and makes the next begin. Whether a list is left.
+    /// Drains as much as one commit allows, and begins the next. Returns whether a list is left.
     pub(super) fn enter(&mut self, entering: &mut Entering) -> bool {
         let mut counters = Counters::default();
         entering.on_confirmed();
@@ -149,7 +149,7 @@ impl Rig {
         !self.store.trees.freed.is_empty()
     }
 
-    /// How many commits ago the first list was made.
+    /// The age of the oldest freed list, in commits.
     fn age(&mut self) -> u64 {
         let first = self.run(|cx| {
             let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
@@ -161,15 +161,15 @@ impl Rig {
     }
 }
 
-/// However a full volume is fragmented by files of a few blocks that come and go, what is kept back
-/// is in one piece, or in few: runs of level 0 can be merged, and a mount gets space for its own.
+/// However much small files fragment a full volume, the reserve stays in a few long extents: level
+/// 0 can be compacted, and a client gets space for its runs.
 #[test]
-fn what_is_kept_back_of_a_full_volume_is_no_splinters() {
+fn reserve_of_full_volume_stays_unfragmented() {
     let mut rig = Rig::new(5);
     let (client, mut seq) = rig.greet();
     let (mut files, mut number, mut transactions) = (Vec::<PoolPart>::new(), 0, 0);
     for round in 0..150 {
-        // Files get all that there is.
+        // Files take all available space.
         while let Some(lent) = rig.borrow(client, number + 1, [2000, 0]) {
             (number, transactions) = (number + 1, transactions + 1);
             seq = rig.record_transaction(client, transactions, seq, &lent, &[]);
@@ -178,7 +178,7 @@ fn what_is_kept_back_of_a_full_volume_is_no_splinters() {
         if round == 149 {
             break;
         }
-        // And lose a few blocks in the middle.
+        // Then a few blocks in the middle of them are freed.
         let mut freed = Vec::new();
         while freed.len() < 100 {
             let at = rig.rng.below(files.len() as u64) as usize;
@@ -194,10 +194,10 @@ fn what_is_kept_back_of_a_full_volume_is_no_splinters() {
         seq = rig.record_transaction(client, transactions, seq, &[], &freed);
         rig.enter_freed();
     }
-    // All but what commits took meanwhile.
+    // The whole reserve, except what commits have used meanwhile.
     let long: u64 = rig.free().iter().map(Extent::len).filter(|len| *len >= 64).sum();
     assert!(long + 2 * RESERVE_TARGET > data_floor(BLOCKS), "{long} of {}", data_floor(BLOCKS));
-    // A mount gets what it needs for a run in one piece.
+    // A client gets the space for a run in one extent.
     let lent = rig.borrow(client, number + 1, [0, 64]).unwrap();
     assert!(matches!(lent[..], [PoolPart { pool: Pool::Runs, count: 64, .. }]), "{lent:?}");
     for _ in 0..12 {
@@ -208,13 +208,13 @@ fn what_is_kept_back_of_a_full_volume_is_no_splinters() {
     assert!(rig.store.trees.free.free_blocks() + 200 > lend_floor(BLOCKS));
 }
 
-/// Several lists a commit, of extents that lie anywhere, are free a few commits later.
+/// With several lists of scattered extents per commit, each is free a few commits later.
 #[test]
-fn freed_extents_are_entered_as_quickly_as_they_come() {
+fn draining_keeps_up_with_freed_extents() {
     let mut rig = Rig::new(6);
     let whole = rig.take(12_000).unwrap();
     let free = rig.store.trees.free.free_blocks();
-    // Every other block, so that none joins with another before half of them are free.
+    // Every other block first, so that no extents merge until half of them are free.
     let mut singles: Vec<Extent> =
         (0..whole.len()).map(|at| Extent::new(whole.start().plus(at), 1)).collect();
     singles.sort_by_key(|extent| (extent.start().0 % 2, extent.start().0.wrapping_mul(0x9e3779b9)));

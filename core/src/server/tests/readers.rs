@@ -1,4 +1,4 @@
-//! Merging while an older root is read: the runs it leads to stay as they are.
+//! Tests of compaction while an older root is pinned: its runs are not overwritten.
 
 use super::*;
 use crate::format::wire::ErrorCode;
@@ -53,7 +53,7 @@ impl Rig {
 }
 
 #[test]
-fn runs_that_are_read_are_not_free_before_their_reader_goes() {
+fn pinned_runs_are_not_freed_until_reader_ends() {
     let mut kept = 0;
     for seed in 20..26 {
         let mut rig = Rig::new(seed);
@@ -72,19 +72,19 @@ fn runs_that_are_read_are_not_free_before_their_reader_goes() {
             assert!(rig.free_blocks_now().is_disjoint(&read), "seed {seed}");
         }
         rig.merge_all();
-        let gone: BTreeSet<u64> = read.difference(&rig.run_blocks()).copied().collect();
-        kept += gone.len() as u64;
-        assert!(rig.store.kept.blocks() >= gone.len() as u64);
-        // What was written meanwhile and merged away is free.
+        let removed: BTreeSet<u64> = read.difference(&rig.run_blocks()).copied().collect();
+        kept += removed.len() as u64;
+        assert!(rig.store.kept.blocks() >= removed.len() as u64);
+        // Runs that were written after the pin and then compacted are free.
         rig.enter_freed();
         rig.store.keep(None);
         let first = rig.store.kept.take_released();
-        assert!(first.is_some_and(|first| first.commit.get() > later.0) || gone.is_empty());
+        assert!(first.is_some_and(|first| first.commit.get() > later.0) || removed.is_empty());
         rig.enter_freed();
-        assert!(gone.is_subset(&rig.free_blocks_now()), "seed {seed}");
+        assert!(removed.is_subset(&rig.free_blocks_now()), "seed {seed}");
         assert!(rig.read() == rig.model, "seed {seed}");
     }
-    assert!(kept > 30, "{kept} blocks were merged away while they were read");
+    assert!(kept > 30, "{kept} blocks were compacted while they were pinned");
 }
 
 fn at(seconds: u64) -> Instant {
@@ -96,10 +96,10 @@ fn readers() -> Readers<'static> {
 }
 
 #[test]
-fn readers_are_few_and_hold_nothing_longer_than_their_lease() {
+fn readers_are_bounded_and_expire_with_their_lease() {
     let mut readers = readers();
     let (max, mut begun, mut ended) = (u64::from(limits().readers_max), 0, 0);
-    // Somebody asks again and again.
+    // A reader requests pins continuously.
     for second in 0..100 {
         while let Some(over) = readers.expire(at(second), false) {
             ended += 1;
@@ -117,7 +117,7 @@ fn readers_are_few_and_hold_nothing_longer_than_their_lease() {
 }
 
 #[test]
-fn a_pin_lasts_as_long_as_it_is_asked_for() {
+fn pin_lasts_while_it_is_renewed() {
     let mut readers = readers();
     readers.begin(CommitNo(7), at(15), None).unwrap();
     for second in (10..100).step_by(10) {
@@ -131,7 +131,7 @@ fn a_pin_lasts_as_long_as_it_is_asked_for() {
 }
 
 #[test]
-fn what_is_kept_is_what_any_reader_may_come_to() {
+fn pinned_range_covers_all_readers() {
     let mut readers = readers();
     let (any, run) = (CommitNo(u64::MAX), RunId(u64::MAX));
     let keeping = |since, upto, runs| Some(Keeping { since: CommitNo(since), upto, runs });
@@ -142,9 +142,9 @@ fn what_is_kept_is_what_any_reader_may_come_to() {
         readers.renew(number, chosen, CommitNo(9), at(15)).map(|_| readers.keeping())
     };
     assert_eq!(choose(1, 6, 50).err(), Some(ErrorCode::Invalid), "older than the pin");
-    assert_eq!(choose(1, 10, 50).err(), Some(ErrorCode::Invalid), "not there yet");
+    assert_eq!(choose(1, 10, 50).err(), Some(ErrorCode::Invalid), "newer than any root");
     assert_eq!(choose(1, 8, 50), Ok(keeping(7, CommitNo(8), RunId(50))));
-    assert_eq!(choose(1, 8, 60), Ok(keeping(7, CommitNo(8), RunId(50))), "said again");
+    assert_eq!(choose(1, 8, 60), Ok(keeping(7, CommitNo(8), RunId(50))), "repeated");
     assert_eq!(choose(1, 9, 60).err(), Some(ErrorCode::Invalid), "another root");
     readers.begin(CommitNo(12), at(15), None).unwrap();
     assert_eq!(readers.keeping(), keeping(7, any, run));

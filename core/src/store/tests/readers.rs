@@ -1,23 +1,23 @@
-//! A leader that works while older roots are read: nothing that a reader was promised is written,
-//! and no commit has less for it.
+//! Tests of a leader with pinned older roots: no pinned block is overwritten, and no commit's
+//! reserve shrinks because of a pin.
 
 use super::*;
 use crate::format::RunId;
 use crate::store::deferred_frees::Keeping;
 
-/// Somebody who reads a root.
+/// A reader of an older root.
 struct Reader {
     since: CommitNo,
     chosen: Option<CommitNo>,
 }
 
-/// What has happened.
+/// Statistics of a run.
 #[derive(Debug, Default)]
 struct Tally {
     commits: u64,
     readers: u64,
     lost: u64,
-    /// Most blocks that were kept at a time.
+    /// The maximum number of blocks deferred at a time.
     kept: u64,
     entered: u64,
 }
@@ -56,15 +56,15 @@ impl Rig {
         Rig { disk, rng, leader, readers, roots, tally: Tally::default() }
     }
 
-    /// Says to the store who reads, and to the disk what.
+    /// Passes the pinned range to the store, and the pinned blocks to the disk.
     fn keep(&mut self) {
         let any = CommitNo(u64::MAX);
-        let keeping = self.readers.iter().map(|reader| reader.since).min().map(|since| Keeping {
+        let pinned = self.readers.iter().map(|reader| reader.since).min().map(|since| Keeping {
             since,
             upto: self.readers.iter().map(|reader| reader.chosen.unwrap_or(any)).max().unwrap(),
             runs: RunId(u64::MAX),
         });
-        self.leader.store.keep(keeping);
+        self.leader.store.keep(pinned);
         self.note_read();
     }
 
@@ -115,15 +115,15 @@ impl Rig {
         self.tally.kept = self.tally.kept.max(self.leader.store.kept.blocks());
     }
 
-    /// Moves one freed extent into the free trees, of a list that isn't kept.
+    /// Moves one extent of a list that is not deferred into the free trees.
     fn enter(&mut self) {
         let (disk, rng) = (&mut self.disk, &mut self.rng);
         let keys = self.leader.run(disk, rng, |trees, cache, pins| {
             let (mut keys, mut from) = (Vec::new(), [0; 12]);
             while let Some(item) = trees.freed.next(&from, cache, pins)? {
                 let key = *FreedKey::ref_from_bytes(item.key).unwrap();
-                let behind = FreedKey { part: (key.part.get() + 1).into(), ..key };
-                from.copy_from_slice(behind.as_bytes());
+                let after = FreedKey { part: (key.part.get() + 1).into(), ..key };
+                from.copy_from_slice(after.as_bytes());
                 keys.push(key);
                 pins.restart();
             }
@@ -148,7 +148,7 @@ impl Rig {
         self.tally.entered += u64::from(entered.is_ok());
     }
 
-    /// Changes something, as leaders do.
+    /// Makes a random change.
     fn work(&mut self) {
         let (disk, rng) = (&mut self.disk, &mut self.rng);
         let number = rng.below(400) as u16;
@@ -169,7 +169,7 @@ impl Rig {
         }
     }
 
-    /// Readers come, choose and go.
+    /// Randomly adds a reader, removes one, or lets one choose its root.
     fn read(&mut self) {
         match self.rng.below(300) {
             0 if self.readers.len() < 4 => {
@@ -205,12 +205,12 @@ impl Rig {
 }
 
 #[test]
-fn what_readers_were_promised_is_not_written() {
+fn pinned_blocks_are_not_overwritten() {
     let mut total = Tally::default();
     for seed in 0..12 {
         let mut rig = Rig::new(seed);
         rig.run(8000);
-        // When nobody reads any more, what was kept comes back.
+        // Without readers, all deferred blocks are released.
         rig.readers.clear();
         rig.keep();
         assert_eq!(rig.leader.store.kept.blocks(), 0);
@@ -227,7 +227,7 @@ fn what_readers_were_promised_is_not_written() {
 }
 
 #[test]
-fn using_what_is_read_again_is_noticed() {
+fn reuse_of_pinned_blocks_caught() {
     for seed in 0..12 {
         let outcome = std::panic::catch_unwind(|| {
             activate(Some(Mutant::PinIgnored));
@@ -239,13 +239,13 @@ fn using_what_is_read_again_is_noticed() {
             return;
         }
     }
-    panic!("it was not noticed");
+    panic!("the mutant was not caught");
 }
 
-/// One reader for ever, who has chosen: what is kept for it stops growing when nothing of its root
-/// is left, whatever is written after that.
+/// One permanent reader with a chosen root: the deferred space stops growing once its whole root is
+/// freed, whatever is written afterwards.
 #[test]
-fn what_is_kept_is_what_was_there() {
+fn deferred_space_is_bounded_by_pinned_root() {
     let mut rig = Rig::new(40);
     rig.run(3000);
     rig.readers.clear();
@@ -263,15 +263,15 @@ fn what_is_kept_is_what_was_there() {
         rig.turn();
         rig.work();
     }
-    assert_eq!(rig.readers.len(), 1, "it was lost");
+    assert_eq!(rig.readers.len(), 1, "the pin was lost");
     let kept = rig.leader.store.kept.blocks();
     assert!(kept > nodes / 2 && kept <= nodes, "{kept} of {nodes}");
     census(&rig.disk, newest_root(&rig.disk).fields());
 }
 
-/// On a full volume readers lose, and commits go on.
+/// On a full volume, readers lose their pins and commits continue.
 #[test]
-fn a_commit_has_its_reserve_whoever_reads() {
+fn commit_keeps_its_reserve_despite_readers() {
     let mut lost = 0;
     for seed in 50..54 {
         let mut rig = Rig::new(seed);

@@ -1,4 +1,4 @@
-//! Who waits for what clients merge, and how long.
+//! Tests of write throttling during remote compactions.
 
 use super::super::job::Job;
 use super::Planner;
@@ -14,16 +14,16 @@ use core::time::Duration;
 use outrider_hal::Instant;
 use zerocopy::FromZeros;
 
-/// Runs of level 0 that are too many for transactions to go on.
-const CROWD: u64 = 8;
+/// The number of level 0 runs at which transactions are throttled.
+const LIMIT: u64 = 8;
 
 fn planner() -> Planner<'static> {
     let merging = Policy { level_0_runs: 4, ..ServerLimits::for_clients(1).merging };
-    let limits = ServerLimits { merging, level_0_max: CROWD, ..ServerLimits::for_clients(1) };
+    let limits = ServerLimits { merging, level_0_max: LIMIT, ..ServerLimits::for_clients(1) };
     carve(|arena| Planner::carve(arena, &limits))
 }
 
-/// So many runs of level 0, into the next.
+/// A compaction of this many level 0 runs into level 1.
 fn choice(runs: u64) -> Choice {
     let run = |order| Run { level: 0, order, entry: ManifestEntry::new_zeroed() };
     let uppers = (0..runs).map(run).collect();
@@ -38,18 +38,18 @@ fn level_0(runs: u64) -> [u64; LEVELS] {
 }
 
 #[test]
-fn nobody_waits_long_for_a_client_that_says_nothing() {
+fn slow_remote_compaction_stops_throttling_writes() {
     let planner = planner();
     let asked_at = Instant(0).plus(Duration::from_secs(100));
-    assert!(planner.is_pressed(&level_0(CROWD), false), "something is about to be merged");
-    assert!(!planner.is_pressed(&level_0(CROWD - 1), true));
-    let choice = Some(choice(CROWD));
+    assert!(planner.is_pressed(&level_0(LIMIT), false), "a compaction is about to start");
+    assert!(!planner.is_pressed(&level_0(LIMIT - 1), true));
+    let choice = Some(choice(LIMIT));
     planner.jobs[0] = Job { client: ClientId(1), id: 1, choice, asked_at, ..Job::NONE };
-    assert!(planner.is_pressed(&level_0(CROWD), false));
+    assert!(planner.is_pressed(&level_0(LIMIT), false));
     assert_eq!(planner.poll_timeout(), Some(asked_at.plus(MERGE_HOLD)));
     planner.jobs[0].is_slow = true;
-    assert!(!planner.is_pressed(&level_0(CROWD), false), "all there is would be merged with it");
-    assert!(planner.is_pressed(&level_0(CROWD), true), "the server gets on with something else");
-    assert!(planner.is_pressed(&level_0(2 * CROWD), false), "there is something else to merge");
+    assert!(!planner.is_pressed(&level_0(LIMIT), false), "the slow job has all the runs");
+    assert!(planner.is_pressed(&level_0(LIMIT), true), "a local compaction is running");
+    assert!(planner.is_pressed(&level_0(2 * LIMIT), false), "other runs can be compacted");
     assert_eq!(planner.poll_timeout(), Some(asked_at.plus(HELPER_LATE)));
 }
