@@ -1,7 +1,7 @@
-//! The mount: everything a client keeps and decides on its own.
+//! The client: all state and logic of one mount.
 //!
-//! What this module deliberately doesn't know: the server. The two meet in messages and on the
-//! device, never in code.
+//! The client shares no code with the server. The two interact only through messages and the
+//! device.
 
 pub mod acl;
 pub mod budget;

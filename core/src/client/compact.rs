@@ -1,37 +1,34 @@
-//! Compaction in a mount: merges runs of the volume that the server has chosen.
+//! Remote compaction: the client merges runs that the leader has picked.
 //!
 //! ```text
-//!          asked, and it makes sense        all writes have ended       flushed
-//!   Idle ----------------------> Merging -------------------> Flushing -------> Done(runs)
-//!    ^                              | an error                   |  an error      |
-//!    |                              v                            v                |
-//!    |                           Failing --- writes ended ---> Done(error) -------+
-//!    |                                                                            |
-//!    +------------------------------- answered -----------------------------------+
+//!        valid request                    all writes done            flushed
+//! Idle ----------------------> Merging -------------------> Flushing -------> Done(runs)
+//!  ^                              | error                      |  error         |
+//!  |                              v                            v                |
+//!  |                           Failing --- writes done ----> Done(error) -------+
+//!  |                                                                            |
+//!  +----------------------------- acknowledged ---------------------------------+
 //!
-//!   Another server, or the mount leaves: from anywhere
-//!      --> Dropping --- what was with the device has come back ---> Idle
+//! On a new leader or an unmount, from any stage:
+//!    --> Cancelling --- in-flight I/O has completed ---> Idle
 //! ```
 //!
 //! # Invariants
 //!
-//! * What is asked is checked before anything is done about it: whatever a server asks, nothing
-//!   panics, and only blocks that it has named for new runs are written.
-//! * A result is said when all writes have ended and are flushed, an error when all writes have
-//!   ended. So whoever hears either knows that nothing of that compaction will be written any more.
-//! * Each compaction has one result, said to the server that asked for it. To another it is
-//!   nothing: that one is told, once, that nothing from before is under way, and asks for nothing
-//!   until then.
-//! * It waits for the device and for its own memory, never for a lock, a transaction of the mount,
-//!   or the item cache: it reads runs as they stand on the device, which never change.
+//! * A request is validated before any work starts. No request causes a panic, and only blocks that
+//!   it assigns to new runs are written.
+//! * Success is reported after all writes have completed and been flushed, an error after all
+//!   writes have completed. After either report, the compaction writes nothing more.
+//! * Each compaction has one result, reported only to the leader that requested it. A new leader is
+//!   notified once that no earlier compaction is in flight, and requests none before that.
+//! * A compaction waits only for the device and for its own memory, never for a lock, a transaction
+//!   or the item cache: it reads immutable runs directly from the device.
 //!
-//! # What it takes from others
+//! # Impact on other work
 //!
-//! It has a cache and memory of its own. A [`step`](Compactor::step) merges
-//! [`ITEMS_PER_STEP`] items at the most, and [`IN_FLIGHT_MAX`] of its block requests are with the
-//! device at a time; the mount submits them only when nobody else in it has any to submit.
-//!
-//! What this module deliberately doesn't know: what is worth merging, and the manifest.
+//! The compactor has its own cache and memory. A [`step`](Compactor::step) merges at most
+//! [`ITEMS_PER_STEP`] items, and at most [`IN_FLIGHT_MAX`] block requests are in flight. The mount
+//! submits them only when no other component has a request to submit.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
@@ -56,50 +53,50 @@ use heapless::{Deque, Vec};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 use zerocopy::FromZeros;
 
-/// Items merged in a step, by all compactions together.
+/// Items merged per step, across all compactions.
 pub const ITEMS_PER_STEP: u32 = 256;
-/// Block requests of compactions that are with the device at a time.
+/// Maximum block requests in flight, across all compactions.
 pub const IN_FLIGHT_MAX: u32 = 8;
-/// Items merged without looking at anything else.
+/// Items that one job merges before the next gets its turn.
 const ITEMS_PER_RUN: u32 = 64;
-/// Tags of a compaction's writes, and after them that of its flush.
+/// Tags per compaction: one for each write, then one for the flush.
 const TAGS_PER_JOB: u64 = POOL_MAX as u64 + 1;
 
 const _: () = assert!(POOL_MAX < u32::BITS as usize);
-// Whatever is chosen can be asked for.
+// Every choice of the picker fits a request.
 const _: () = assert!(COMPACT_UPPERS_MAX == UPPERS_MAX && COMPACT_LOWERS_MAX == LOWERS_MAX);
 const _: () = assert!(COMPACT_INPUTS_MAX >= UPPERS_MAX && COMPACT_CHANGE_MAX == CHANGE_MAX);
 const _: () = assert!(COMPACT_INPUTS_MAX >= UPPERS_DOWN_MAX + LOWERS_MAX);
 
-/// How much a mount merges for others.
+/// Limits on remote compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactLimits {
-    /// Compactions at a time, at most [`AT_ONCE_MAX`]. 0: it is not to be asked.
+    /// Concurrent compactions, at most [`AT_ONCE_MAX`]. 0 disables remote compaction.
     pub at_once: u8,
-    /// Blocks of runs in memory, for all of them together.
+    /// Size of the block cache that all compactions share, in blocks.
     pub frames: u32,
 }
 
-/// The limit that can't work.
+/// An invalid compaction limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CompactLimitsError {
-    /// More at a time than a server asks for.
+    /// `at_once` exceeds [`AT_ONCE_MAX`].
     AtOnce,
-    /// Not even one compaction could hold what it needs at once; or more than can be numbered.
+    /// `frames` is too small for one compaction, or too large to index.
     Frames,
 }
 
 impl fmt::Display for CompactLimitsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            CompactLimitsError::AtOnce => "compaction: more at a time than is ever asked for",
-            CompactLimitsError::Frames => "compaction: too few blocks for one, or too many",
+            CompactLimitsError::AtOnce => "compaction: concurrency exceeds the protocol's maximum",
+            CompactLimitsError::Frames => "compaction: cache size is out of range",
         })
     }
 }
 
 impl CompactLimits {
-    /// Whether what is begun always comes to an end.
+    /// Checks that a compaction can always finish under these limits.
     pub fn validate(&self) -> Result<(), CompactLimitsError> {
         if self.at_once > AT_ONCE_MAX {
             return Err(CompactLimitsError::AtOnce);
@@ -107,7 +104,7 @@ impl CompactLimits {
         self.cache().validate().map_err(|_| CompactLimitsError::Frames)
     }
 
-    /// Those of a block cache that is only read from.
+    /// Limits of the read-only block cache.
     fn cache(&self) -> block::Limits {
         block::Limits {
             frames: self.frames,
@@ -121,29 +118,29 @@ impl CompactLimits {
     }
 }
 
-/// What happened so far.
+/// Compaction statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Compactions begun.
+    /// Compactions started.
     pub begun: u64,
-    /// Those whose result was said and answered.
+    /// Compactions whose success was reported and acknowledged.
     pub done: u64,
-    /// Those that failed, and that was said and answered.
+    /// Compactions whose failure was reported and acknowledged.
     pub failed: u64,
-    /// Those that were dropped because another server leads, or the mount leaves.
+    /// Compactions cancelled by a new leader or an unmount.
     pub dropped: u64,
-    /// Times it was asked and did not begin.
+    /// Requests refused.
     pub refused: u64,
     /// Blocks written.
     pub blocks: u64,
 }
 
-/// See the module.
+/// The stage of a job; see the module's diagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Idle,
     Merging,
-    /// The flush is with the device, or still to be submitted.
+    /// The flush is in flight, or has yet to be submitted.
     Flushing {
         submitted: bool,
     },
@@ -152,11 +149,11 @@ enum Stage {
     Done(Option<ErrorCode>),
 }
 
-/// What a job that merges waits for.
+/// The event that a merging job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
     Not,
-    /// Blocks that are read.
+    /// Block reads.
     Cache,
     /// A write.
     Write,
@@ -171,26 +168,26 @@ struct Job<'m> {
     /// The compaction's number.
     id: u64,
     writes: Deque<Sealed<'m>, POOL_MAX>,
-    /// Which tags of writes are with the device.
+    /// Bitmap of the tags of in-flight writes.
     tags: u32,
-    /// Something was written.
+    /// The job has issued a write.
     written: bool,
-    /// Some of that may be lost.
+    /// A failed flush may have lost some of its writes.
     doubted: bool,
 }
 
-/// What has been said to the server of this term.
+/// Progress of the `CompactReady` handshake with this term's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Readiness {
-    /// Nothing: what was asked for before is still being dropped, or there is no server.
+    /// Not sent: earlier compactions are still being cancelled, or there is no leader.
     Due,
-    /// That nothing from before is under way; it has not answered.
+    /// Sent, but not yet acknowledged.
     Said,
-    /// It knows.
+    /// Acknowledged.
     Known,
 }
 
-/// See the module.
+/// The client's compaction jobs, with their cache and memory.
 pub struct Compactor<'m> {
     limits: CompactLimits,
     volume_blocks: u64,
@@ -198,37 +195,37 @@ pub struct Compactor<'m> {
     jobs: &'m mut [Job<'m>],
     in_flight: u32,
     readiness: Readiness,
-    /// The job whose result has been said and not answered.
+    /// The job whose result has been sent but not acknowledged.
     said: Option<usize>,
-    /// Nothing is begun any more.
+    /// No further compaction is accepted.
     closed: bool,
     records: &'m mut [RunRecord],
     counters: Counters,
 }
 
 impl<'m> Compactor<'m> {
-    /// Tags of its block requests are below this. A node that has others too moves them.
+    /// Upper bound on its block request tags. A node with other tag ranges adds an offset.
     pub const TAGS: u64 = Cache::TAGS + AT_ONCE_MAX as u64 * TAGS_PER_JOB;
 
-    /// Carves it. The limits must be valid.
+    /// Allocates the compactor from the arena. The limits must be valid.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &CompactLimits,
         volume: &Super,
     ) -> Result<Compactor<'m>, ArenaFull> {
-        assert!(limits.validate().is_ok(), "the node checks its limits before");
+        assert!(limits.validate().is_ok(), "the node has validated the limits");
         let cache = limits.cache();
         let at_once = u32::from(limits.at_once);
         let mut parts = Vec::<_, { AT_ONCE_MAX as usize }>::new();
         for _ in 0..at_once {
             let carved = (Pins::carve(arena, &cache)?, BuildSpace::carve(arena)?);
-            parts.push(carved).map_err(drop).expect("no more than at once");
+            parts.push(carved).map_err(drop).expect("at most AT_ONCE_MAX jobs");
         }
         let blocks = arena.slice(at_once * POOL_MAX as u32, |_| Block::ZERO)?;
         let mut blocks = blocks.iter_mut();
         let (of, key) = (volume.volume(), volume.fields().name_key);
         let jobs = arena.slice(at_once, |index| {
-            let (pins, space) = parts.pop().expect("as many as jobs");
+            let (pins, space) = parts.pop().expect("one part per job");
             let mut merge = Merge::new(space, &of, &key);
             blocks.by_ref().take(POOL_MAX).for_each(|block| merge.give_block(block));
             Job {
@@ -259,31 +256,31 @@ impl<'m> Compactor<'m> {
         })
     }
 
-    /// What happened so far.
+    /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// A flush of the device has failed, whoever asked for it: what was written before may be lost,
-    /// also when the next one succeeds. Its memory has gone back, so those compactions fail.
+    /// Handles a failed flush from any component. Earlier writes may be lost even if the next flush
+    /// succeeds. Their buffers have been reused, so the affected compactions fail.
     pub fn doubt(&mut self) {
         self.jobs.iter_mut().for_each(|job| job.doubted |= job.written);
     }
 
-    /// Whether nothing is under way, the reads of what was dropped aside.
+    /// Whether no job is active. Reads of cancelled jobs may still be in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.jobs.iter().all(|job| job.stage == Stage::Idle)
     }
 
-    /// A server has welcomed the mount that knows of nothing: what was asked for before is dropped.
+    /// Handles a session with a new leader, which knows no earlier request: cancels all jobs.
     pub fn handle_server(&mut self) {
         self.drop_all();
         (self.readiness, self.said) = (Readiness::Due, None);
     }
 
-    /// Ends it: the mount leaves, or was evicted.
+    /// Cancels all jobs and refuses new ones, at unmount or eviction.
     pub fn close(&mut self) {
         self.drop_all();
         self.closed = true;
@@ -297,14 +294,14 @@ impl<'m> Compactor<'m> {
             }
             let flushing = matches!(job.stage, Stage::Flushing { submitted: true });
             job.stage = Stage::Dropping;
-            // The flush of what is dropped may come back late: as long as that, it is one write.
+            // A cancelled job's flush may complete late. Until then it counts as a write.
             job.tags |= if flushing { 1 << POOL_MAX } else { 0 };
             job.end_if_quiet();
         }
     }
 
-    /// Begins what a server asks for, or says why not: [`ErrorCode::Busy`] and
-    /// [`ErrorCode::Stopping`], that it can't now; [`ErrorCode::Invalid`], that nobody can.
+    /// Starts the requested compaction. Fails with [`ErrorCode::Busy`] or [`ErrorCode::Stopping`]
+    /// if this client cannot run it now, and with [`ErrorCode::Invalid`] if no client could.
     pub fn handle_compact(&mut self, asked: &Compact<'_>) -> Result<(), ErrorCode> {
         let begun = self.begin(asked);
         match begun {
@@ -327,7 +324,7 @@ impl<'m> Compactor<'m> {
         check_spaces(asked, &choice, self.volume_blocks).map_err(|_| ErrorCode::Invalid)?;
         job.merge.begin(&choice);
         for (run, extent) in asked.spaces() {
-            job.merge.give_space(run, extent).expect("as many as a change may have");
+            job.merge.give_space(run, extent).expect("at most CHANGE_MAX outputs");
         }
         job.request.generation = job.request.generation.wrapping_add(1);
         job.pins.begin(job.request);
@@ -336,7 +333,7 @@ impl<'m> Compactor<'m> {
         Ok(())
     }
 
-    /// Goes on with all that can go on.
+    /// Advances all runnable jobs.
     pub fn step(&mut self) -> More {
         while let Some(RequestId { index, generation }) = self.cache.poll_wake() {
             let job = &mut self.jobs[index as usize];
@@ -373,7 +370,7 @@ impl<'m> Compactor<'m> {
         Some(request)
     }
 
-    /// Takes the completion of one of its requests.
+    /// Handles the completion of one of its block requests.
     pub fn handle_completion(&mut self, done: Completion<'m>) {
         self.in_flight -= 1;
         let Some(tag) = done.tag.0.checked_sub(Cache::TAGS) else {
@@ -390,7 +387,7 @@ impl<'m> Compactor<'m> {
             BlockOp::Flush if job.stage == Stage::Dropping => job.tags &= !(1 << POOL_MAX),
             BlockOp::Flush if !failed && !job.doubted => job.stage = Stage::Done(None),
             BlockOp::Flush => job.stage = Stage::Done(Some(ErrorCode::Io)),
-            BlockOp::Read(..) => unreachable!("its cache reads"),
+            BlockOp::Read(..) => unreachable!("only the cache issues reads"),
         }
         if job.pause == Pause::Write {
             job.pause = Pause::Not;
@@ -401,32 +398,32 @@ impl<'m> Compactor<'m> {
         job.end_if_quiet();
     }
 
-    /// What is to be told to the server of this term before it asks for anything.
+    /// The `CompactReady` message, if it is due. The leader requests nothing before it.
     #[must_use]
     pub fn ready(&self) -> Option<CompactReady> {
         let due = self.readiness == Readiness::Due && !self.closed && self.limits.at_once > 0;
         (due && self.is_idle()).then_some(CompactReady { at_once: self.limits.at_once })
     }
 
-    /// It is on its way.
+    /// Records that `CompactReady` was sent.
     pub fn handle_ready_sent(&mut self) {
         self.readiness = Readiness::Said;
     }
 
-    /// The server has answered, or has had no room for it: then it is said again.
+    /// Handles the reply to `CompactReady`. After an error it is sent again.
     pub fn handle_ready_answered(&mut self, error: Option<ErrorCode>) {
         if self.readiness == Readiness::Said {
             self.readiness = if error.is_some() { Readiness::Due } else { Readiness::Known };
         }
     }
 
-    /// Whether there is a result to be told.
+    /// Whether a result is ready to be sent.
     #[must_use]
     pub fn has_result(&self) -> bool {
         self.said.is_none() && self.jobs.iter().any(|job| matches!(job.stage, Stage::Done(_)))
     }
 
-    /// The next result to be told, one at a time.
+    /// The next result to send. Only one is outstanding at a time.
     pub fn result(&mut self) -> Option<Compacted<'_>> {
         if self.said.is_some() {
             return None;
@@ -440,16 +437,16 @@ impl<'m> Compactor<'m> {
             *record = RunRecord::new(&run.entry);
         }
         let made = self.records.get(..made.len());
-        Some(Compacted::new(done.id, made.expect("no more than a change has")).expect("in order"))
+        Some(Compacted::new(done.id, made.expect("at most OUTPUTS_MAX runs")).expect("sorted"))
     }
 
-    /// The session has taken it, and sends it again as long as this server leads.
+    /// Records that the session has queued the result. It resends it while this leader lasts.
     pub fn handle_result_sent(&mut self) {
         self.said = self.jobs.iter().position(|job| matches!(job.stage, Stage::Done(_)));
     }
 
-    /// The server has answered: with [`ErrorCode::Busy`] it is told again; with anything else that
-    /// was it, whatever the server makes of it.
+    /// Handles the reply to a result. After [`ErrorCode::Busy`] the result is sent again; any other
+    /// reply ends the job.
     pub fn handle_result_answered(&mut self, error: Option<ErrorCode>) {
         let Some(job) = self.said.take().map(|at| &mut self.jobs[at]) else { return };
         if error == Some(ErrorCode::Busy) {
@@ -485,7 +482,7 @@ impl<'m> Job<'m> {
                 self.pause = Pause::Cache;
                 return;
             }
-            Err(Stop::Wait(Wait::Commit)) => unreachable!("nothing is changed"),
+            Err(Stop::Wait(Wait::Commit)) => unreachable!("the cache is read-only"),
             Err(Stop::Fail(error)) => return self.fail(error.into(), cache),
         };
         cache.release(&mut self.pins);
@@ -493,19 +490,19 @@ impl<'m> Job<'m> {
         match progress {
             Progress::Step => {}
             Progress::Write => {
-                let sealed = self.merge.poll_write().expect("it said so");
-                self.writes.push_back(sealed).map_err(drop).expect("as many as there is memory");
+                let sealed = self.merge.poll_write().expect("the merge reported a write");
+                self.writes.push_back(sealed).map_err(drop).expect("at most POOL_MAX writes");
                 self.written = true;
             }
             Progress::Block | Progress::Change if self.is_writing() => self.pause = Pause::Write,
-            Progress::Block => unreachable!("a merge gets on with the memory it has"),
+            Progress::Block => unreachable!("an idle merge has enough blocks"),
             Progress::Space => self.fail(ErrorCode::NoSpace, cache),
             Progress::Change if self.written => self.stage = Stage::Flushing { submitted: false },
             Progress::Change => self.stage = Stage::Done(None),
         }
     }
 
-    /// Gives up. What is with the device comes back.
+    /// Fails the job. Its in-flight I/O still has to complete.
     fn fail(&mut self, error: ErrorCode, cache: &mut Cache<'m>) {
         self.abandon(cache);
         self.stage = Stage::Failing(error);
@@ -522,7 +519,7 @@ impl<'m> Job<'m> {
         }
     }
 
-    /// What was given up has ended when nothing of it is with the device.
+    /// Ends a failing or cancelled job once it has no I/O in flight.
     fn end_if_quiet(&mut self) {
         match self.stage {
             Stage::Failing(error) if self.tags == 0 => self.stage = Stage::Done(Some(error)),
@@ -553,7 +550,7 @@ impl<'m> Job<'m> {
     }
 }
 
-/// What a server asks for, if it can be merged.
+/// Parses and validates the inputs of a request.
 fn choice(asked: &Compact<'_>, volume_blocks: u64) -> Result<Choice, Corruption> {
     let run = |level: u8, (order, entry): (u64, &ManifestEntry)| {
         let (first, _) = entry.range().ok_or(Corruption::Order)?;
@@ -573,7 +570,8 @@ fn choice(asked: &Compact<'_>, volume_blocks: u64) -> Result<Choice, Corruption>
     Ok(choice)
 }
 
-/// Checks that new runs can stand where they are to stand: on the volume, in nobody's way.
+/// Checks that the output extents lie within the volume and overlap neither each other nor an
+/// input.
 fn check_spaces(
     asked: &Compact<'_>,
     choice: &Choice,

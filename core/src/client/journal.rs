@@ -1,37 +1,34 @@
-//! The journal of a mount: changes become durable without a server.
+//! The client's journal: makes changes durable without the server.
 //!
-//! For an fsync the open transaction is written down, as an [entry](crate::format::journal), and
-//! stays open. The server hears of it when it would have anyway, from memory, and that makes its
-//! entries void. Nobody reads them but who takes over from a mount that has died.
+//! An fsync logs the open transaction as an [entry](crate::format::journal) and leaves it open. The
+//! transaction is later committed from memory on its normal schedule, which makes its entries void.
+//! Entries are read only to recover a dead client.
 //!
-//! Transactions take the two halves of the journal in turn, so entries go on while the transaction
-//! before them waits for a server:
+//! Transactions alternate between the two halves of the journal, so logging continues while the
+//! previous transaction waits for the server:
 //!
 //! ```text
-//!   transaction   |------ open ------|--- on its way ---| answered
-//!   half 0          1    2    3     (4)                   void up to 4
-//!   the next one                     |------ open --------------------|--- ...
-//!   half 1                               5    6    7    8    9      (10)
+//! transaction   |------ open ------|--- in flight ----| committed
+//! half 0          1    2    3     (4)                   void up to 4
+//! the next one                     |------ open --------------------|--- ...
+//! half 1                               5    6    7    8    9      (10)
 //! ```
 //!
-//! The *closing* entries, in brackets, are cut with their transaction, and written only if somebody
-//! syncs before that is answered.
+//! The *closing* entries, in parentheses, are cut together with their transaction. They are written
+//! only if a sync arrives before the commit is acknowledged.
 //!
 //! # Invariants
 //!
-//! * An entry is cut between two runs of tasks. It holds all that the open transaction has changed,
-//!   used and freed by then.
-//! * An entry is written only on top of what is durable: its base is recorded, or is a closing
-//!   entry that was written before.
-//! * Whatever doesn't fit, or fails, *spoils* the open transaction: nothing more is logged until
-//!   that is answered, and who syncs waits for the server.
-//! * No block of a run is written again, and the newest entry of a half isn't, before the server
-//!   has answered their transaction. So a mount that was evicted, and doesn't know, harms nothing
-//!   that was replayed.
-//! * What an entry names as used is not given back before that answer.
-//! * Locks, and what is dirty, change by the server's answer only.
-//!
-//! What this module deliberately doesn't know: who waits, and when a transaction is due.
+//! * An entry is cut between two task attempts. It holds everything that the open transaction has
+//!   changed, used and freed up to then.
+//! * An entry is written only on a durable base: a committed transaction, or a closing entry that
+//!   has been written.
+//! * If an entry does not fit or its write fails, the open transaction becomes *unloggable*:
+//!   nothing more is logged until it commits, and syncs wait for the server.
+//! * Neither a block of a run nor the newest entry of a half is overwritten before their
+//!   transaction commits. So a client that is unaware of its eviction cannot corrupt replayed data.
+//! * Space that an entry lists as used is not returned before that commit.
+//! * Only a commit cleans dirty items or lets a lock be released; an entry does not.
 
 mod stack;
 mod writer;
@@ -50,7 +47,7 @@ use stack::{Stack, TooMuch};
 use writer::Writer;
 use zerocopy::FromZeros;
 
-/// What happened so far.
+/// Journal statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Entries that became durable.
@@ -59,39 +56,39 @@ pub struct Counters {
     pub blocks: u64,
     /// Flushes of the device.
     pub flushes: u64,
-    /// Syncs that were left to the server because the device failed, or a mount was evicted.
+    /// Syncs that fell back to the server because of a device error or an eviction.
     pub failures: u64,
 }
 
-/// The journal's part of the open transaction.
+/// Journal state of the open transaction.
 #[derive(Debug, Clone, Copy, Default)]
 struct Open {
-    /// Which half it has.
+    /// The half that it logs to.
     half: u64,
     /// The last entry before it.
     base: u64,
-    /// Blocks of the half that are taken.
+    /// Blocks used in that half.
     blocks: u64,
-    /// Extents that its newest entry names.
+    /// Number of extents in its newest entry.
     extents: usize,
     is_spoilt: bool,
 }
 
-/// The transaction that is on its way.
+/// Journal state of the transaction in flight.
 #[derive(Debug, Clone, Copy)]
 struct Closed {
-    /// It has so many edits.
+    /// The edit count that it covers.
     edits: u64,
-    /// So has an entry, which is written or can be.
+    /// An entry covers the same edits, and is written or ready to be written.
     is_logged: bool,
 }
 
-/// See the module.
+/// The client's journal.
 pub struct Journal<'m> {
     lent: Option<(JournalLoan, Author)>,
     stack: Stack<'m>,
     writer: Writer<'m>,
-    /// Room for what an entry names.
+    /// Buffer for an entry's used and freed extents.
     parts: &'m mut [PoolPartRecord],
     open: Open,
     closed: Option<Closed>,
@@ -99,16 +96,17 @@ pub struct Journal<'m> {
     number: u64,
     /// Entries up to this one are void.
     void: u64,
-    /// So many edits are in transactions that are recorded.
+    /// The edit count that committed transactions cover.
     recorded: u64,
     synced: Synced,
 }
 
 impl<'m> Journal<'m> {
-    /// Tags of its block requests are below this.
+    /// Upper bound on its block request tags.
     pub const TAGS: u64 = Writer::TAGS;
 
-    /// Carves one that has no blocks yet. If it `is_wanted`, it gets [ready](Self::is_ready).
+    /// Allocates a journal without a loan. If `is_wanted`, it starts the read that makes it
+    /// [ready](Self::is_ready).
     pub fn carve(
         arena: &mut Arena<'m>,
         volume: &Super,
@@ -128,38 +126,38 @@ impl<'m> Journal<'m> {
         })
     }
 
-    /// Whether blocks may be asked for. Until then its requests are to be submitted without a
-    /// lease: they only read.
+    /// Whether the journal's loan may be requested. Until then its block requests are reads, and
+    /// must be submitted even without a lease.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.writer.is_ready()
     }
 
-    /// It has these blocks from now on.
+    /// Sets the journal's blocks. Later calls have no effect.
     pub fn lend(&mut self, loan: JournalLoan, author: Author) {
         self.lent.get_or_insert((loan, author));
     }
 
-    /// How many [edits](ItemCache::edits) are durable, by entries or by transactions.
+    /// How many [edits](ItemCache::edits) are durable, through entries or transactions.
     #[must_use]
     pub fn synced(&self) -> Synced {
         self.synced
     }
 
-    /// How many of them a server has.
+    /// How many edits are committed.
     #[must_use]
     pub fn recorded(&self) -> u64 {
         self.recorded
     }
 
-    /// Whether who syncs has to wait for the journal, and not for a transaction.
+    /// Whether the journal can serve a sync. Otherwise the sync waits for a transaction.
     #[must_use]
     pub fn can_log(&self) -> bool {
         let has_base = self.has_base() || is_active(Mutant::EntryWithoutBase);
         self.lent.is_some() && !self.open.is_spoilt && has_base
     }
 
-    /// Whether the device is waited for. Meanwhile nothing is logged, and no transaction begins.
+    /// Whether a journal write is in flight. Meanwhile no entry is cut and no transaction begins.
     #[must_use]
     pub fn is_writing(&self) -> bool {
         self.writer.is_writing()
@@ -174,9 +172,9 @@ impl<'m> Journal<'m> {
             || self.stack.is_high()
     }
 
-    /// Begins to make durable what was changed, the oldest of it at `since_ms`. Afterwards it
-    /// [is writing](Self::is_writing), or has [synced](Self::synced) all, or
-    /// [can't log](Self::can_log).
+    /// Starts to log all changes; the oldest was made at `since_ms`. Afterwards the journal [is
+    /// writing](Self::is_writing), has [synced](Self::synced) everything, or [cannot
+    /// log](Self::can_log).
     pub fn log(&mut self, items: &mut ItemCache<'_>, loans: &mut Loans<'_>, since_ms: u64) {
         assert!(self.can_log() && !self.is_writing());
         if !self.writer.has_entry() {
@@ -188,13 +186,13 @@ impl<'m> Journal<'m> {
         if self.writer.has_entry() {
             self.writer.write_entry();
         } else if !self.open.is_spoilt {
-            // What was made since the last entry is gone again.
+            // The changes since the last entry have cancelled out.
             self.synced.reach(Synced::whole(items.edits()));
         }
     }
 
-    /// Begins to make the data durable that were written up to so many edits. All that leads to
-    /// them is durable already.
+    /// Starts to flush the file data written up to edit count `edits`. The metadata needed to find
+    /// that data is already durable.
     pub fn flush_data(&mut self, edits: u64) {
         assert!(self.can_log() && !self.is_writing());
         match self.writer.has_entry() {
@@ -203,8 +201,8 @@ impl<'m> Journal<'m> {
         }
     }
 
-    /// The open transaction has just begun its way, and names this as used and freed. Says how many
-    /// entries it makes void.
+    /// Closes the open transaction, whose commit has just begun; `named` holds its used and freed
+    /// extents. Returns the number of entries that it makes void.
     pub fn close(
         &mut self,
         items: &mut ItemCache<'_>,
@@ -212,7 +210,7 @@ impl<'m> Journal<'m> {
         since_ms: u64,
     ) -> u16 {
         assert!(!self.is_writing());
-        // That of an attempt that has failed.
+        // Discard the closing entry of a failed attempt.
         self.writer.drop_entry();
         if self.can_log() {
             self.cut(items, named, since_ms);
@@ -220,23 +218,23 @@ impl<'m> Journal<'m> {
         let is_logged = self.can_log();
         if !is_logged {
             items.take_unlogged(&mut []);
-            // A number that no entry has: nothing follows it but on top of this transaction.
-            // Attempts that fail in a row share it.
+            // Skip an entry number, so that later entries replay only on top of this transaction.
+            // Consecutive failed attempts share the number.
             self.number += u64::from(self.lent.is_some() && self.has_base());
         }
         self.closed = Some(Closed { edits: items.edits(), is_logged });
         let half = if is_active(Mutant::JournalReusedEarly) { 0 } else { 1 - self.open.half };
         self.open = Open { half, base: self.number, ..Open::default() };
         self.stack.clear();
-        u16::try_from(self.number - self.void).expect("a journal has fewer blocks")
+        u16::try_from(self.number - self.void).expect("entries are bounded by the journal's blocks")
     }
 
-    /// Whether the open transaction follows one that is recorded, or logged.
+    /// Whether the previous transaction is committed or logged.
     fn has_base(&self) -> bool {
         self.closed.is_none_or(|closed| closed.is_logged)
     }
 
-    /// The transaction that was on its way is recorded.
+    /// Handles the commit of the transaction in flight.
     pub fn on_recorded(&mut self) {
         let Some(closed) = self.closed.take() else { return };
         self.synced.reach(Synced::whole(closed.edits));
@@ -244,14 +242,14 @@ impl<'m> Journal<'m> {
         self.writer.drop_entry();
     }
 
-    /// It has failed. Its changes are the open transaction's now, and on no base.
+    /// Handles its failure. Its changes return to the open transaction, which now has no base.
     pub fn on_failed(&mut self) {
         self.open.is_spoilt = true;
     }
 
-    /// Gives the writer an entry, unless no item has changed since the last one.
+    /// Cuts an entry and passes it to the writer, unless no item has changed since the last one.
     fn cut(&mut self, items: &mut ItemCache<'_>, [used, freed]: [PoolParts<'_>; 2], since_ms: u64) {
-        let (loan, author) = self.lent.expect("it can log");
+        let (loan, author) = self.lent.expect("can_log implies a loan");
         let (number, open) = (self.number + 1, &mut self.open);
         let id = RunId(loan.run_ids.start().0 + number % loan.run_ids.len());
         let (_, room) = half(loan.blocks, open.half).split(open.blocks);
@@ -274,7 +272,7 @@ impl<'m> Journal<'m> {
         }
     }
 
-    /// A flush of the device has failed, whoever asked for it: what is being written may be lost.
+    /// Handles a failed flush from any component: the write in progress may be lost.
     pub fn doubt(&mut self) {
         self.writer.doubt();
     }
@@ -284,7 +282,7 @@ impl<'m> Journal<'m> {
         self.writer.poll_request()
     }
 
-    /// Takes note of a finished request. Says whether the writing has ended with it, well or not.
+    /// Handles a completion. Returns true if it ends the journal write, successfully or not.
     pub fn handle_completion(&mut self, done: Completion<'m>) -> bool {
         match self.writer.handle_completion(done) {
             None => return false,
@@ -294,13 +292,13 @@ impl<'m> Journal<'m> {
         true
     }
 
-    /// Requests that the device has not given back.
+    /// Number of block requests in flight.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
         self.writer.in_flight()
     }
 
-    /// What happened so far.
+    /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.writer.counters

@@ -1,60 +1,57 @@
-//! What a mount is lent: blocks for file data and for runs, numbers for inodes and for runs.
+//! The client's loans: blocks for file data and runs, inode numbers and run ids.
 //!
 //! ```text
-//!           step: something is low, or too much      handle_sent
-//!   (none) ------------------------------> unsent --------------> asked
-//!     ^                                                             |
-//!     +--------- handle_loan, handle_refused -----------------------+
+//!         step: a pool is low, or has a surplus    handle_sent
+//! (none) ------------------------------> unsent --------------> sent
+//!   ^                                                             |
+//!   +--------- handle_loan, handle_refused -----------------------+
 //! ```
 //!
-//! Of each kind a mount has what is free, here and in [`Blocks`] and [`Inos`]; what it has used, of
-//! which the next transaction tells the server; and what is on its way back in a request:
+//! In each pool, what is lent is either free (here, or in [`Blocks`] and [`Inos`]), reserved, used
+//! and to be reported by the next transaction, or being returned in a request:
 //!
 //! ```text
-//!   lent = free + reserved for the runs of a transaction + used + going back
+//! lent = free + reserved for the runs of a transaction + used + being returned
 //! ```
 //!
 //! # Invariants
 //!
-//! * There is one request at a time. It stays the same until it is answered, or refused by a server
-//!   that knows that it was never carried out, and its number follows the last one's that was
-//!   answered: one that was refused has not used its number.
-//! * What was put into a request to be given back is not used any more, whatever comes of that.
-//! * Nothing is used that was not lent, lies outside the volume, or is here already.
+//! * At most one request is outstanding. It does not change until it is answered, or refused by a
+//!   server that knows it was never executed. Its number is `number + 1`: a refused request does
+//!   not consume a number.
+//! * An extent that a request returns is never used again, whatever the request's outcome.
+//! * An extent is used only if it was lent, lies within the volume and is not a duplicate.
 //! * Blocks for runs are borrowed for a purpose, and serve only the changes that
 //!   [`admission`](super::fs::pools::admission) allows. Deletes are served first.
-//! * Whoever finds nothing here has a request made for itself, however short ago another was
-//!   refused, and fails only when that is.
-//! * On a recall all blocks for data go back, and those for runs that no dirty item needs. Nothing
-//!   is prefetched until a request here needs a loan. So idle mounts hold nothing of a full volume.
-//! * The server keeps of each kind up to [`EXTENTS_MAX`] extents for a client, also between the
-//!   changes that one message makes. As all that a mount has and all that it has used are fewer
-//!   extents than that, no message of its can exceed it.
+//! * An operation that finds a pool empty triggers a new request, however recent the last refusal,
+//!   and fails only if that request is refused.
+//! * A recall returns all data blocks, and the run blocks that no dirty item needs. Nothing is
+//!   prefetched until an operation needs a loan, so idle clients hold no space on a full volume.
+//! * The server tracks up to [`EXTENTS_MAX`] extents per pool and client, even between the changes
+//!   of one message. The client's free and used extents together are fewer, so none of its messages
+//!   can exceed that limit.
 //!
 //! # Refusals
 //!
-//! [`NoSpace`](ErrorCode::NoSpace): nothing of what was asked for is left. Who waits for blocks is
-//! told so, unless some are being freed here: these are waited for, and then it is asked for again.
-//! Nothing is borrowed ahead any more until something was lent to who needs it.
+//! [`NoSpace`](ErrorCode::NoSpace) means that none of the requested space is left. Operations that
+//! wait for blocks fail, unless this client is freeing some: then they wait for that, and the
+//! request is repeated. Prefetching stops until a waiting operation gets a loan.
 //!
-//! An answer that lacks something doesn't say that there is none: a server may have ended in the
-//! middle of the loan, and its successor knows no more than what was lent until then. So what is
-//! lacking is asked for again.
+//! A partial answer does not imply that the volume is full: a leader may have died in the middle of
+//! the loan, and its successor knows only what was lent until then. The rest is requested again.
 //!
-//! All other refusals say that the server can't just now, or that one of the two is wrong about
-//! what is lent. In each case nothing has changed; [`Loans::retry`] asks again, and for the same if
-//! the request may have been carried out before: see [`transaction`](super::transaction).
+//! Any other refusal means that the server is temporarily unable, or that client and server
+//! disagree about what is lent. Either way nothing has changed. [`Loans::retry`] repeats the
+//! request, unchanged if it may have been executed before: see [`transaction`](super::transaction).
 //!
-//! A loan may also be in vain: blocks for runs were lent, and still there are too few, or in too
-//! many pieces, for what is to be written. On a full volume asking at once would bring more of the
-//! same, at the cost of a transaction each time. So that counts as having less than was asked for:
-//! what is of no use is given back, all of it together, and [`patience`](Loans::patience) says how
-//! much longer than usual the pause is to be.
+//! A loan can also be *futile*: run blocks were lent, but they are still too few or too fragmented
+//! for the pending transaction. On a full volume an immediate retry would bring more of the same,
+//! at the cost of a transaction each time. So a futile loan counts as a shortage: the useless
+//! extents are returned together, and the retry delay is multiplied by [a backoff
+//! factor](Loans::patience).
 //!
-//! At a farewell, and at an eviction, the server takes back by itself what it has recorded as lent.
-//! So a mount that leaves gives nothing back one by one.
-//!
-//! What this module deliberately doesn't know: the network, and how long a pause is.
+//! At a farewell or an eviction the server reclaims all recorded loans itself, so a client that
+//! unmounts returns no individual extents.
 
 use super::budget::DirtyBudget;
 use super::fs::pools::admission::Effect;
@@ -83,52 +80,50 @@ mod runs;
 
 pub(super) use runs::Piece;
 
-/// Extents of blocks for data that are kept: what is here when more is asked for, and an answer.
+/// Capacity of the data pool in extents: those left when more are requested, plus one answer.
 const DATA_EXTENTS: usize = LOAN_EXTENTS_MAX + 16;
-/// The same for runs, and what a transaction may give back.
+/// Capacity of the run pool: the same, plus the extents that a transaction may put back.
 const RUN_EXTENTS: usize = DATA_EXTENTS + RUNS_MAX;
-/// The same for numbers of runs. These are lent in one piece.
+/// Capacity of the run id pool. Run ids are lent as one extent.
 const ID_EXTENTS: usize = LOAN_EXTENTS_MAX + RUNS_MAX;
-/// Numbers of runs asked for at a time: for eight transactions at least.
+/// Run ids requested at a time: enough for at least eight transactions.
 const IDS_WANTED: u32 = 8 * RUNS_MAX as u32;
-/// Extents that one request gives back of one kind.
+/// Maximum extents that one request returns per pool.
 const BACK_MAX: usize = RETURNED_MAX / 2;
-/// Blocks for data that are asked for first after a recall, and on a small volume.
+/// Data blocks in the first request after a recall, and on a small volume.
 const DATA_MIN: u32 = 64;
-/// Blocks for runs that are asked for first after a recall, and at a time from a reserve.
+/// Run blocks in the first request after a recall, and per request from a reserve.
 const RUNS_STEP: u32 = 128;
-/// Blocks for runs that a busy mount keeps on a recall, beside those for its dirty items.
+/// Run blocks that a busy client keeps on a recall, beyond those for its dirty items.
 const RUNS_KEPT: u64 = 32;
-/// Nobody borrows a larger part of the volume's blocks at a time for data.
+/// One data loan is at most 1 / `DATA_PART` of the volume.
 const DATA_PART: u64 = 64;
-/// Loans in vain, one after the other, that make the pause longer.
+/// Consecutive futile loans after which the retry delay stops doubling.
 const VAIN_MAX: u32 = 3;
 
-// What is free, what transactions have used, and what is given back.
+// Free, used and returned extents together fit the server's limit.
 const _: () = assert!(RUN_EXTENTS + RUNS_MAX + BACK_MAX <= EXTENTS_MAX);
 const _: () = assert!(DATA_EXTENTS + USES_MAX + BACK_MAX <= EXTENTS_MAX);
 const _: () = assert!(LoanLimits::GROUPS_MAX as usize + INO_USES_MAX + BACK_MAX <= EXTENTS_MAX);
 
-/// How much a mount borrows.
+/// Loan sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoanLimits {
-    /// Blocks for file data that it has after a request; with less than half of that it asks for
-    /// more.
-    /// On a small volume they are a part of it, if that is less.
+    /// Target number of data blocks after a request; more are requested below half of it. On a
+    /// small volume it is capped at a fraction of the volume.
     pub data_blocks: u32,
-    /// Lock groups of inode numbers: one for each directory that is made or worked in.
+    /// Lock groups of inode numbers: one for each directory that is created or worked in.
     pub ino_groups: u32,
-    /// Lock groups that nobody uses yet which it has after a request; with half of that left it
-    /// asks for more.
+    /// Target number of unused lock groups after a request; more are requested at half of it.
     pub ino_spare: u32,
-    /// What runs are needed for.
+    /// The dirty budget, which determines the need for run blocks.
     pub dirty: DirtyBudget,
 }
 
-/// Why a mount with these limits would not work.
+/// An invalid loan limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// No block for data: no file could be written.
+    /// `data_blocks` is 0, so no file could be written.
     Data,
     /// No spare lock group, fewer groups than spare ones, or more than the server keeps for one
     /// client.
@@ -141,14 +136,14 @@ impl fmt::Display for LimitsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LimitsError::Data => "loans: no blocks for data",
-            LimitsError::Groups => "loans: the groups of inode numbers are too few or too many",
+            LimitsError::Groups => "loans: number of inode groups is out of range",
             LimitsError::Dirty => "loans: more dirty items than a transaction can take",
         })
     }
 }
 
 impl LoanLimits {
-    /// Most lock groups.
+    /// Maximum number of lock groups.
     pub const GROUPS_MAX: u32 = 64;
 
     /// Whether a mount with these limits always makes progress.
@@ -168,7 +163,7 @@ impl LoanLimits {
     }
 }
 
-/// What happened so far.
+/// Loan statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Requests answered.
@@ -177,28 +172,28 @@ pub struct Counters {
     pub refused: u64,
     /// Blocks lent, for data and for runs.
     pub blocks_lent: u64,
-    /// Blocks given back.
+    /// Blocks returned.
     pub blocks_returned: u64,
     /// Times that a transaction could not begin for lack of blocks.
     pub stalls: u64,
-    /// Loans of blocks for runs that did not help.
+    /// Futile loans of run blocks.
     pub vain: u64,
-    /// Extents that were lent although they can't be: outside the volume, or lent before.
+    /// Invalid extents received: outside the volume, or already lent.
     pub unusable: u64,
-    /// Extents that items said to be freed although they lie outside the volume: they are not told.
+    /// Freed extents that lie outside the volume. They are not reported to the server.
     pub broken_frees: u64,
 }
 
-/// What is lent for a journal, for as long as the mount lives.
+/// The journal's loan, which lasts for the life of the mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalLoan {
     /// Its blocks.
     pub blocks: Extent,
-    /// Numbers for its runs.
+    /// Ids for its runs.
     pub run_ids: Extent,
 }
 
-/// A request, but for what it gives back.
+/// A loan request, without the extents that it returns.
 #[derive(Debug, Clone, Copy, Default)]
 struct Asked {
     data: u32,
@@ -210,7 +205,7 @@ struct Asked {
 }
 
 impl Asked {
-    /// The changes that its blocks for runs are for.
+    /// The class of changes that the requested run blocks are for.
     fn effect(&self) -> Effect {
         match self.purpose {
             LoanPurpose::Unstated | LoanPurpose::Prefetch | LoanPurpose::Grow => Effect::Grows,
@@ -220,67 +215,70 @@ impl Asked {
     }
 }
 
-/// What the server has just had none of.
+/// The shortages that the server has reported since the last retry.
 #[derive(Debug, Clone, Copy, Default)]
 struct Short {
     data: bool,
-    /// Blocks for runs, for changes up to this effect.
+    /// Run blocks, for changes up to this effect.
     runs: Option<Effect>,
-    /// Asking at once would be in vain, whoever waits.
+    /// An immediate retry would be futile, even for a waiting operation.
     vain: bool,
-    /// Who waits goes on waiting for what is being freed here.
+    /// Waiting operations keep waiting for the blocks that this client is freeing.
     freeing: bool,
-    /// It has refused a request as a whole.
+    /// The server has refused a whole request.
     all: bool,
 }
 
-/// See the module.
+/// The client's pools of lent space, and its outstanding loan request.
 pub struct Loans<'m> {
-    /// For file data.
+    /// Blocks for file data.
     pub blocks: Blocks<'m>,
-    /// For inodes.
+    /// Inode numbers.
     pub inos: Inos<'m>,
     /// Blocks for runs.
     runs: CarvedExtents<'m>,
-    /// How much of the dirty budget these can hold, and at which of their changes that was found.
+    /// The part of the dirty budget that `runs` can hold, and the change count of `runs` for which
+    /// it was computed.
     fitting: (DirtyBudget, u64),
-    /// Numbers for runs.
+    /// Run ids.
     ids: CarvedExtents<'m>,
-    /// Blocks that are asked for beside whatever else is, until there is a journal.
+    /// Journal blocks added to each request until there is a journal.
     journal_wanted: u16,
     journal: Option<JournalLoan>,
     limits: LoanLimits,
     volume_blocks: u64,
     /// Blocks that the largest transaction needs.
     runs_low: u32,
-    /// Blocks for data to be had after a request. A recall makes it 0, each request doubles it.
+    /// Target number of data blocks after a request. A recall resets it to 0; each request doubles
+    /// it.
     data_target: u32,
     /// The last request that was answered.
     number: u64,
     asked: Option<Asked>,
-    /// What the request gives back; if there is none, what the next one begins with.
+    /// Extents that the outstanding request returns; without one, the first extents of the next.
     returned: Vec<PoolPartRecord, RETURNED_MAX>,
-    /// What is to be given back by the next request. What doesn't fit remains lent.
+    /// Extents queued for return in the next request. Those that do not fit remain lent.
     back: Vec<PoolPart, RETURNED_MAX>,
-    /// The server wants back what isn't needed.
+    /// The server has recalled unneeded blocks.
     recalled: bool,
-    /// Blocks for data stay here.
+    /// Data blocks must not be returned for now.
     keeps_data: bool,
-    /// Blocks for runs to be had after a request. A recall makes it 0, each request doubles it.
+    /// Target number of run blocks after a request. A recall resets it to 0; each request doubles
+    /// it.
     runs_target: u32,
-    /// What is dirty, and whether requests are being served.
+    /// Current dirty usage, and whether operations are in progress.
     dirty: DirtyBudget,
     is_busy: bool,
-    /// The last blocks for runs that were lent were all fragments.
+    /// The last loan of run blocks held only short extents.
     is_fragmented: bool,
     /// See [`poll_data_lent`](Self::poll_data_lent).
     data_lent: bool,
     short: Short,
     /// A transaction could not begin.
     runs_wanted: bool,
-    /// Since then blocks for runs were lent.
+    /// Run blocks have been lent since then.
     runs_lent: bool,
-    /// How many times in a row that was in vain.
+    /// Number of consecutive futile loans.
     vain: u32,
     wake: bool,
     closed: bool,
@@ -288,7 +286,7 @@ pub struct Loans<'m> {
 }
 
 impl<'m> Loans<'m> {
-    /// Carves empty pools. The limits must be valid.
+    /// Allocates empty pools. The limits must be valid.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &LoanLimits,
@@ -331,30 +329,30 @@ impl<'m> Loans<'m> {
         })
     }
 
-    /// Asks for a journal of so many blocks. To be called before the first request is made.
+    /// Requests a journal of `blocks` blocks. Must be called before the first request is built.
     pub fn want_journal(&mut self, blocks: u16) {
         self.journal_wanted = blocks;
     }
 
-    /// What was lent for it. A volume that is nearly full lends none.
+    /// The journal's loan. A nearly full volume grants none.
     #[must_use]
     pub fn journal(&self) -> Option<JournalLoan> {
         self.journal
     }
 
-    /// Whether no block for data may be given back now: something is still being written to one
-    /// that may have come back here.
+    /// Blocks or allows the return of data blocks. Set while a write may still be in flight to a
+    /// block that has been freed back into the pool.
     pub fn keep_data(&mut self, keeps: bool) {
         self.keeps_data = keeps;
     }
 
-    /// Takes note of what is dirty, and of whether requests are being served. A recall leaves the
-    /// blocks that these need.
+    /// Records the dirty usage and whether operations are in progress. A recall spares the blocks
+    /// that they need.
     pub fn note_dirty(&mut self, dirty: DirtyBudget, is_busy: bool) {
         (self.dirty, self.is_busy) = (dirty, is_busy || dirty.dirty_items > 0);
     }
 
-    /// Makes a request if one is due and none is under way. To be called at each step of the node,
+    /// Builds a request if one is due and none is outstanding. Call it at each step of the node,
     /// before [`request`](Self::request).
     pub fn step(&mut self) {
         if self.closed || self.asked.is_some() || self.short.all {
@@ -378,7 +376,7 @@ impl<'m> Loans<'m> {
         }
     }
 
-    /// The most urgent effect of the changes that wait for blocks for runs, and may ask now.
+    /// The most urgent effect among the changes that wait for run blocks and may trigger a request.
     fn awaited_effect(&self) -> Option<Effect> {
         if self.frees_wait() && self.short.runs != Some(Effect::Frees) {
             return Some(Effect::Frees);
@@ -392,12 +390,12 @@ impl<'m> Loans<'m> {
         self.runs_wanted || self.blocks.runs.is_wanted(Effect::Frees)
     }
 
-    /// Whether a waiting request has the server asked although it has just refused.
+    /// Whether a waiting operation may trigger a request despite a recent refusal.
     fn may_insist(&self) -> bool {
         !self.short.vain && !self.short.freeing
     }
 
-    /// What is low.
+    /// Computes a request for the pools that are low.
     fn wants(&mut self) -> Asked {
         let mut asked = Asked { purpose: LoanPurpose::Prefetch, ..Asked::default() };
         let (runs, data) = (self.runs.count(), self.blocks.available());
@@ -443,12 +441,13 @@ impl<'m> Loans<'m> {
             || self.blocks.runs.is_wanted(Effect::Converts)
     }
 
-    /// Whether an answer, and what a transaction may give back, can be kept.
+    /// Whether the run pool has capacity for an answer and for the extents that a transaction may
+    /// put back.
     fn has_room_for_runs(&self) -> bool {
         self.runs.room() >= LOAN_EXTENTS_MAX + RUNS_MAX
     }
 
-    /// Collects what the server wants back, and what is of no use here.
+    /// Queues recalled, surplus and useless extents for return.
     fn give_back_surplus(&mut self) {
         let available = self.blocks.available();
         let above = available.saturating_sub(2 * u64::from(self.limits.data_blocks));
@@ -468,8 +467,8 @@ impl<'m> Loans<'m> {
         let runs = self.runs.count();
         let above = runs.saturating_sub(4 * u64::from(self.runs_low));
         let mut surplus = if self.recalled { self.spare_runs() } else { above };
-        // A transaction uses the longest extents. The others go back if they leave no room for a
-        // loan, unless the next loan would only bring more like them.
+        // A transaction uses the longest extents. Return the others if they leave no capacity for a
+        // loan, unless the next loan would be just as fragmented.
         let is_crowded = runs < u64::from(self.runs_low) && !self.has_room_for_runs();
         let is_stuck = !self.has_room_for_runs() && self.awaited_effect().is_some();
         let useless_below = match is_crowded {
@@ -487,7 +486,7 @@ impl<'m> Loans<'m> {
             }
             let wanted = if is_useless { shortest.len() } else { surplus };
             let (_, extent) = shortest.split(shortest.len().saturating_sub(wanted));
-            self.runs.remove(extent).expect("it is part of one");
+            self.runs.remove(extent).expect("the extent is in the pool");
             if !is_useless && !self.holds(self.dirty) {
                 self.runs.add(extent).expect("it was just removed");
                 break;
@@ -502,15 +501,15 @@ impl<'m> Loans<'m> {
         if matches!(pool, Pool::Data | Pool::Runs) {
             self.counters.blocks_returned += extent.len();
         }
-        // What there is no room for is nobody's until the farewell.
+        // An extent that does not fit the queue stays lent and unused until the farewell.
         let _ = self.back.push(part(pool, &extent));
     }
 
-    /// The request, from when it may be sent until it is answered; the same all the time.
+    /// The outstanding request. It does not change until it is answered.
     #[must_use]
     pub fn request(&self) -> Option<LoanRequest<'_>> {
         let asked = self.asked?;
-        let returned = PoolParts::new(&self.returned).expect("of our own making");
+        let returned = PoolParts::new(&self.returned).expect("locally built extents are valid");
         Some(LoanRequest {
             number: self.number + 1,
             data_blocks: asked.data,
@@ -523,21 +522,20 @@ impl<'m> Loans<'m> {
         })
     }
 
-    /// Whether there is a request which has still to be given to the session. That sends it again
-    /// when needed.
+    /// Whether a request has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
         !self.short.all && self.asked.is_some_and(|asked| !asked.sent)
     }
 
-    /// The session has taken the request.
+    /// Records that the session has queued the request.
     pub fn handle_sent(&mut self) {
         if let Some(asked) = &mut self.asked {
             asked.sent = true;
         }
     }
 
-    /// Takes note of an answer. One that was answered before changes nothing.
+    /// Handles the server's answer. A duplicate has no effect.
     pub fn handle_loan(&mut self, loan: &Loan<'_>) {
         let Some(asked) = self.asked.filter(|asked| asked.sent) else { return };
         if loan.number != self.number + 1 {
@@ -562,8 +560,8 @@ impl<'m> Loans<'m> {
         self.accept(&loan.lent);
     }
 
-    /// The server has refused the request that was sent, which has changed nothing there. Nothing
-    /// is asked for again before [`retry`](Self::retry).
+    /// Handles a refusal, which changed nothing on the server. The refused space is not requested
+    /// again before [`retry`](Self::retry).
     pub fn handle_refused(&mut self, error: ErrorCode) {
         let Some(asked) = self.asked.filter(|asked| asked.sent) else { return };
         self.asked = (!is_decided(error)).then_some(Asked { sent: false, ..asked });
@@ -575,8 +573,8 @@ impl<'m> Loans<'m> {
         }
     }
 
-    /// The server has had no space for the request that was sent, but some is being freed here: who
-    /// waits goes on waiting until [`retry`](Self::retry).
+    /// Handles a `NoSpace` refusal while this client is freeing blocks: waiting operations keep
+    /// waiting until [`retry`](Self::retry).
     pub fn handle_too_early(&mut self) {
         let Some(asked) = self.asked.take_if(|asked| asked.sent) else { return };
         self.counters.refused += 1;
@@ -585,19 +583,19 @@ impl<'m> Loans<'m> {
         self.short.freeing = true;
     }
 
-    /// Whether blocks are waited for that are being freed here.
+    /// Whether operations wait for blocks that this client is freeing.
     #[must_use]
     pub fn awaits_freed(&self) -> bool {
         self.short.freeing
     }
 
-    /// Whether something that was freed here is not free at the server yet.
+    /// Whether some freed blocks are not yet committed.
     #[must_use]
     pub fn is_freeing(&self) -> bool {
         !self.blocks.freed.is_durable()
     }
 
-    /// The server has no blocks for data, or none for the runs of such changes.
+    /// Records a shortage of data blocks, or of run blocks for changes with this effect.
     fn note_short(&mut self, data: bool, runs: Option<Effect>) {
         self.short.data |= data;
         self.short.runs = self.short.runs.max(runs);
@@ -610,8 +608,8 @@ impl<'m> Loans<'m> {
         self.wake = true;
     }
 
-    /// Others need blocks: what isn't needed here goes back by the next request. How many blocks
-    /// that are. Numbers of inodes and runs are not scarce, and stay.
+    /// Handles a recall: the next request returns all unneeded blocks. Returns their number. Inode
+    /// numbers and run ids are not scarce, and are kept.
     pub fn handle_recall(&mut self) -> u64 {
         let blocks = match self.closed {
             true => 0,
@@ -621,26 +619,25 @@ impl<'m> Loans<'m> {
         blocks
     }
 
-    /// Blocks for runs that a recall takes.
+    /// Run blocks that a recall returns.
     fn spare_runs(&self) -> u64 {
         let kept = if self.is_busy { RUNS_KEPT } else { 0 };
         self.runs.count().saturating_sub(self.dirty.run_blocks().unwrap_or(0) + kept)
     }
 
-    /// Asks again for what the server had none of: to be called after a pause, while
-    /// [`is_short`](Self::is_short), or when something was freed.
+    /// Clears the shortages, so that the space is requested again. Call it after a delay while
+    /// [`is_short`](Self::is_short), or when blocks were freed.
     pub fn retry(&mut self) {
         self.short = Short::default();
     }
 
-    /// How many times as long as usual the pause before [`retry`](Self::retry) is to be. Who waits
-    /// does so for no longer than that.
+    /// Multiplier for the delay before [`retry`](Self::retry). It is 1 while an operation waits.
     #[must_use]
     pub fn patience(&self) -> u32 {
         if self.is_waited_for() { 1 } else { 1 << self.vain.min(VAIN_MAX) }
     }
 
-    /// Whether it is of use to ask again after a pause: on a full volume nothing is borrowed ahead.
+    /// Whether a retry after a delay is useful. On a full volume nothing is prefetched.
     #[must_use]
     pub fn needs_retry(&self) -> bool {
         let Short { data, runs, vain, freeing, all } = self.short;
@@ -648,14 +645,14 @@ impl<'m> Loans<'m> {
         all || freeing || ((data || runs.is_some() || vain) && is_needed)
     }
 
-    /// Whether the server had less than was asked for, or less than is of use.
+    /// Whether the server lent less than was requested, or nothing useful.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.short.data || self.short.runs.is_some() || self.short.all
     }
 
-    /// Whether the open transaction must be closed soon: what it used and freed is much of what
-    /// a transaction can name. When it is all, tasks wait for blocks, numbers or its end.
+    /// Whether the open transaction should close soon because its lists of used and freed extents
+    /// are nearly full. When they are full, tasks wait for blocks, inode numbers or the commit.
     #[must_use]
     pub fn is_transaction_wanted(&self) -> bool {
         let is_long =
@@ -663,20 +660,19 @@ impl<'m> Loans<'m> {
         is_long || (self.short.freeing && self.blocks.freed.count() > 0)
     }
 
-    /// Whether, since this was last asked, something has changed for those who wait for
-    /// [`fs::Wait::Blocks`](super::fs::Wait) or [`fs::Wait::Inos`](super::fs::Wait): run them
-    /// again.
+    /// Whether tasks that wait for [`fs::Wait::Blocks`](super::fs::Wait) or
+    /// [`fs::Wait::Inos`](super::fs::Wait) should run again. Clears the flag.
     pub fn poll_wake(&mut self) -> bool {
         self.blocks.poll_returned() | core::mem::take(&mut self.wake)
     }
 
-    /// Whether blocks for data were lent since this was last asked.
+    /// Whether data blocks were lent since the last call.
     pub fn poll_data_lent(&mut self) -> bool {
         core::mem::take(&mut self.data_lent)
     }
 
-    /// The mount has left, or was evicted: what it was lent is void. Or it only reads. Nothing can
-    /// be taken any more, and nothing is asked for.
+    /// Closes the pools after an unmount or eviction, which voids the loans, or for a read-only
+    /// mount. Nothing more is allocated or requested.
     pub fn close(&mut self) {
         self.closed = true;
         self.asked = None;
@@ -685,19 +681,19 @@ impl<'m> Loans<'m> {
         self.wake = true;
     }
 
-    /// What happened so far.
+    /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Blocks for runs that are here and free.
+    /// Number of free run blocks.
     #[must_use]
     pub fn run_blocks(&self) -> u64 {
         self.runs.count()
     }
 
-    /// How much of a kind is to be given back, and, if `asked`, is in the request.
+    /// The amount of a pool that is queued for return, plus that in the request if `asked`.
     #[cfg(test)]
     pub(super) fn going_back(&self, pool: Pool, asked: bool) -> u64 {
         let back = self.back.iter().filter(|extent| extent.pool == pool);
@@ -706,7 +702,7 @@ impl<'m> Loans<'m> {
         back + if asked { returned } else { 0 }
     }
 
-    /// Takes in what is lent.
+    /// Adds lent extents to the pools.
     pub(super) fn accept(&mut self, lent: &PoolParts<'_>) {
         let mut lent = lent.iter();
         while let Some(PoolPart { pool, start, count }) = lent.next() {
@@ -735,7 +731,7 @@ impl<'m> Loans<'m> {
         self.wake = true;
     }
 
-    /// Takes the blocks of a journal, and the numbers that follow them in the answer.
+    /// Accepts the journal's blocks, and the run ids that follow them in the answer.
     fn accept_journal(&mut self, blocks: Extent, ids: Option<PoolPart>) -> Result<(), NotChanged> {
         let sizes =
             u64::from(JOURNAL_BLOCKS_MIN)..=core::mem::take(&mut self.journal_wanted).into();
@@ -760,7 +756,7 @@ impl<'m> Loans<'m> {
         }
     }
 
-    /// Divides numbers into lock groups.
+    /// Splits a range of inode numbers into lock groups.
     fn accept_inos(&mut self, extent: Extent) -> Result<(), NotChanged> {
         let (mut first, end) = (extent.start().0, extent.end().0);
         if first <= ROOT.0 || self.inos.has_some_of(first, end) {
@@ -778,8 +774,8 @@ impl<'m> Loans<'m> {
     }
 }
 
-/// Whether a server that refuses a numbered request so has compared the number with its record, and
-/// so knows that the request was never carried out.
+/// Whether this error shows that the server has compared the request's number with its record, and
+/// so knows that the request was never executed.
 pub(super) fn is_decided(error: ErrorCode) -> bool {
     matches!(
         error,
@@ -791,7 +787,7 @@ pub(super) fn is_decided(error: ErrorCode) -> bool {
     )
 }
 
-/// An extent of a pool, none longer than [`LONGEST`], as a message names it.
+/// Converts an extent of at most [`LONGEST`] to its wire form.
 fn part(pool: Pool, extent: &Extent) -> PoolPart {
     PoolPart { pool, start: extent.start().0, count: extent.len() as u32 }
 }

@@ -1,38 +1,36 @@
-//! The mount: what joins the file operations of one machine to the cluster.
+//! The mount: the node that connects one host's file operations to the cluster.
 //!
 //! ```text
-//!            greeted, root known            leave                farewell answered
-//!   Joining --------------------> Mounted ----------> Leaving -------------------> Left
-//!                                  |   ^
-//!              no server, or the   v   |   greeted again, the lease renewed
-//!              lease is over      Suspended
-//!                                  |
-//!                                  |   the server has given the mount up
-//!                                  +----------------------------------------> Evicted
-//!                                  |   the server refuses what it says
-//!                                  +----------------------------------------> Refused
-//!      Joining ---- it has another device than the server -------------------> Refused
+//!          greeted, root known            leave                farewell answered
+//! Joining --------------------> Mounted ----------> Leaving -------------------> Left
+//!                                |   ^
+//!            no server, or the   v   |   greeted again, lease renewed
+//!            lease has expired  Suspended
+//!                                |
+//!                                |   the leader has evicted the client
+//!                                +----------------------------------------> Evicted
+//!                                |   the leader keeps refusing its requests
+//!                                +----------------------------------------> Refused
+//!    Joining ---- its device is not the leader's -------------------------> Refused
 //! ```
 //!
-//! Of a [frozen](Mount::freeze) volume there is no server.
+//! A [snapshot mount](Mount::freeze) has no server.
 //!
 //! # Invariants
 //!
-//! * Every request taken gets one [`Answer::Done`], and its memory comes back with it; a
-//!   [`Op::Forget`] is always taken and gets none.
-//! * Nothing that was read is answered, and nothing is submitted to the device, past the lease,
-//!   which runs from when its renewal was *sent*, or the leader was seen to write to the device.
-//! * A request that a signal has met ends within a second, whether there is a server or not, unless
-//!   it is in the middle of several changes, or of a transfer.
-//! * A suspended mount keeps all it has and waits. What it has not made durable is lost only when
-//!   it is evicted, or when the server refuses its transactions for good: then every request fails
+//! * Every accepted request gets one [`Answer::Done`], which returns its buffer. An [`Op::Forget`]
+//!   is always accepted and gets none.
+//! * After the lease has expired, no read result is returned and no I/O is submitted. The lease
+//!   runs from when its renewal was *sent*, or from the leader's last observed write to the device
+//!   if that is earlier.
+//! * An interrupted request ends within a second, with or without a server, unless it is in the
+//!   middle of a multi-step change or of a transfer.
+//! * A suspended mount keeps its state and waits. Changes that are not durable are lost only if it
+//!   is evicted, or if the server refuses its transactions permanently. Every request then fails
 //!   with [`OpError::Io`].
-//! * A root that a grant brings is known to the cache and to the reader before the lock lets
-//!   anybody in.
-//! * A read-only mount changes no item, borrows nothing and writes nothing to the device. All it
-//!   tells a server is that its number may pass.
-//!
-//! What this module deliberately doesn't know: who its users are, sockets, the device, the clock.
+//! * The item cache and the reader learn a grant's root before the lock admits any operation.
+//! * A read-only mount changes no item, borrows nothing and writes nothing to the device. Its only
+//!   transactions are empty ones, which advance its sequence number.
 
 use super::compact::Compactor;
 use super::fs::{Context, Fs, Step, Task, Wait};
@@ -93,18 +91,18 @@ pub use shutdown::Refusal;
 pub use snapshot::Frozen;
 pub use status::{Counters, MountState};
 
-/// Actions decided on and not yet given out.
+/// Capacity of the queue of pending actions.
 const ACTIONS: usize = 64;
 
-/// Runs of operations in a step.
+/// Operation attempts per step.
 const RUNS_PER_STEP: u32 = 64;
-/// Items copied for a snapshot, or gone through after one, in a step.
+/// Items copied for a snapshot, or cleaned after one, per step.
 const COPY_BUDGET: u32 = 512;
-/// How long a request goes on after a signal has come for it. Most signals are handled, by programs
-/// that don't expect EINTR from files; who is killed meanwhile waits no longer than that.
+/// How long a request continues after a signal. Most signals are handled, by programs that do not
+/// expect EINTR from files; a killed process waits no longer than this.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What a run works on: everything but the file system itself, and the operation.
+/// Borrows the [`Context`] of one operation attempt from the mount's fields.
 macro_rules! context {
     ($mount:expr, $now:expr, $op:expr) => {
         Context {
@@ -127,7 +125,7 @@ macro_rules! context {
 
 use context;
 
-/// Where it is in its life, the lease aside.
+/// The mount's lifecycle state, ignoring the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Life {
     Joining,
@@ -138,11 +136,11 @@ enum Life {
     Refused,
 }
 
-/// A message that no server sends which keeps to the protocol.
+/// A protocol violation by the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Violation;
 
-/// The mount. See the module.
+/// A client's state machine. See the module documentation.
 pub struct Mount<'m> {
     config: MountConfig,
     life: Life,
@@ -189,16 +187,17 @@ pub struct Mount<'m> {
     /// The lock whose caches are being dropped, and what is kept of it.
     dropping: Option<(LockName, Mode)>,
     ending: Ending,
-    /// The platform still has data to write.
+    /// The platform has write-behind data in flight.
     behind: bool,
-    /// What there is instead of a server, if nobody changes the volume.
+    /// The substitute for a server, in a snapshot mount.
     frozen: Option<Stand>,
     actions: Deque<Action<'m>, ACTIONS>,
     trace: trace::MountTrace<'m>,
 }
 
 impl<'m> Mount<'m> {
-    /// Carves a mount of valid limits, or measures it.
+    /// Validates the limits and allocates the mount from the arena. A measuring arena yields its
+    /// size.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &MountLimits,
@@ -264,10 +263,10 @@ impl<'m> Mount<'m> {
         })
     }
 
-    /// Takes a request. Gives it back when its user has no slot left, until another is answered, or
-    /// when the mount has ended or is about to: see [`state`](Self::state). It is worked on in the
-    /// next [`step`](Node::step).
-    #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
+    /// Accepts a request, which the next [`step`](Node::step) starts. Returns it if its user has no
+    /// slot left until another request ends, or if the mount has ended or is unmounting: see
+    /// [`state`](Self::state).
+    #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
     pub fn submit(
         &mut self,
         now: Instant,
@@ -275,7 +274,7 @@ impl<'m> Mount<'m> {
         mut request: Request<&'m mut [u8]>,
     ) -> Result<(), Request<&'m mut [u8]>> {
         if matches!(request.op, Op::Forget { .. }) {
-            // It needs nothing that it would have to wait for, so it has no slot, but one name.
+            // A forget never waits, so it needs no slot. It uses a reserved operation id.
             let mut task = Task::answer();
             let mut cx = context!(self, now, self.slots.count());
             let _ = self.fs.run(&mut cx, &mut task, &mut request);
@@ -306,8 +305,8 @@ impl<'m> Mount<'m> {
         Ok(())
     }
 
-    /// The next thing to say to the platform. To be asked until there is nothing after each
-    /// [`step`](Node::step), before much time goes by: an answer is made under the lease.
+    /// The next answer for the platform. Drain these promptly after each [`step`](Node::step),
+    /// because an answer is valid only under the lease.
     pub fn poll_answer(&mut self) -> Option<(op::RequestId, Answer<&'m mut [u8]>)> {
         if let Some((id, result)) = self.poll_file_lock() {
             return Some((id, Answer::Done { result, lent: None, valid: op::Valid::default() }));
@@ -318,7 +317,7 @@ impl<'m> Mount<'m> {
             self.slots.oldest_said()?
         };
         let id = self.slots.id(at);
-        let mut say = self.slots.body(at).say.take().expect("there is something to say");
+        let mut say = self.slots.body(at).say.take().expect("the slot has an answer");
         if self.has_ended() && !matches!(say, Say::Done(_)) {
             say = Say::Done(Err(OpError::Io));
         }
@@ -351,8 +350,8 @@ impl<'m> Mount<'m> {
         reached.or_else(|| self.file_locks.poll_limit())
     }
 
-    /// The platform has done what an answer asked for, or wants the request to end. Of a request
-    /// that has ended, nothing.
+    /// Resumes a request after the platform has done what an answer asked for, or interrupts it.
+    /// Has no effect on a request that has ended.
     pub fn resume(&mut self, now: Instant, id: op::RequestId, resume: Resume) {
         let Some(at) = self.slots.find(id) else {
             if resume == Resume::Interrupted {
@@ -382,18 +381,17 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Whether data that were said to be [transferred](Resume::Transferred) are still on their way
-    /// to the device. The platform sees to it that nobody on this host notices: whoever reads or
-    /// writes these blocks comes after them, and a flush of the device ends after all that was
-    /// transferred before it, or fails. What other hosts could notice is prevented here: their
-    /// blocks aren't given back meanwhile.
+    /// Sets whether data reported as [transferred](Resume::Transferred) is still in flight to the
+    /// device. The platform hides this from the local host: later reads and writes of these blocks
+    /// are ordered after it, and a device flush completes after all earlier transfers, or fails.
+    /// The mount hides it from other hosts by not returning blocks meanwhile.
     pub fn note_behind(&mut self, behind: bool) {
         self.behind = behind;
     }
 
-    /// Leaves the volume: takes no more requests, finishes those at work, makes everything durable
-    /// and says farewell, by which all that was lent goes back. Waits for a server if there is
-    /// none, but not for one that it has never met. Handles need not be closed.
+    /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and
+    /// sends the farewell, which returns all loans. Waits for a server unless it has never reached
+    /// one. Handles need not be closed.
     pub fn leave(&mut self, now: Instant) {
         let _ = now;
         match self.life {
@@ -402,17 +400,17 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Whether operations are carried out, the lease aside.
+    /// Whether the mount executes operations, ignoring the lease.
     fn works(&self) -> bool {
         match self.life {
             Life::Mounted => true,
-            // It may have been told to leave before it had begun.
+            // The unmount may have started before the mount had joined.
             Life::Leaving => self.transactions.seq().is_some(),
             Life::Joining | Life::Left | Life::Evicted | Life::Refused => false,
         }
     }
 
-    /// Whether all that is left is to end what was begun.
+    /// Whether the mount has stopped, and only finishes work already in flight.
     fn has_ended(&self) -> bool {
         match self.life {
             Life::Left | Life::Evicted | Life::Refused => true,
@@ -420,13 +418,13 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Whether anything may be submitted that touches the volume.
+    /// Whether I/O to the volume may be submitted.
     fn may_submit(&self) -> bool {
         self.works() && !self.suspended
     }
 
-    /// Runs what can run. If anything has, there is more to do: it may wait for what others bring,
-    /// or have let go of what they wait for.
+    /// Runs the ready operations. If any ran, another step is needed: it may wait for another
+    /// component, or have released something that one waits for.
     fn step_work(&mut self, now: Instant) -> More {
         self.step_ready(now);
         self.step_zeroing();
@@ -441,12 +439,12 @@ impl<'m> Mount<'m> {
         more
     }
 
-    /// Whether an operation could go on.
+    /// Whether an operation is ready to run.
     fn has_ready(&self) -> bool {
         self.may_submit() && self.slots.oldest_ready().is_some()
     }
 
-    /// Runs one operation.
+    /// Runs one attempt of an operation.
     fn run(&mut self, now: Instant, at: usize) {
         self.counters.runs += 1;
         let mut cx = context!(self, now, at as u32);
@@ -477,12 +475,12 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Wakes waiters for inodes after an operation has run or was given up; `blocked_on` is the
+    /// Wakes waiters for inodes after an operation has run or was aborted; `blocked_on` is the
     /// inode that it now waits for.
     ///
     /// Releasing an inode wakes only the oldest waiter, which passes a baton to the next when it
     /// has run. The baton stops at a waiter that is blocked by a claim, whose release starts a new
-    /// one. So a release costs no more runs than there are operations that can go on.
+    /// one. So a release costs no more attempts than there are operations that can proceed.
     fn wake_busy(&mut self, at: usize, blocked_on: Option<Ino>) {
         while let Some(ino) = self.slots.body(at).task.poll_released() {
             self.slots.wake_busy(ino, 0);
@@ -500,13 +498,13 @@ impl<'m> Mount<'m> {
         self.slots.stand(at, Stage::Said);
     }
 
-    /// An operation is over, and holds nothing any more.
+    /// Completes an operation, which holds nothing any more.
     fn finish(&mut self, at: usize, result: Result<op::Reply, OpError>) {
         self.note_repeated(at);
         self.wake_busy(at, None);
         match self.slots.body(at).deletes {
             None => self.say(at, Say::Done(result)),
-            // If it has failed, it will be found lying about.
+            // If the deletion has failed, the orphan scan will find the inode.
             Some(_) => {
                 self.slots.end(at);
                 self.counters.deleted += u64::from(result == Ok(op::Reply::Count(1)));
@@ -527,12 +525,12 @@ impl<'m> Mount<'m> {
             Wait::Busy(ino) => return self.slots.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,
-            Wait::Space(_) => unreachable!("it has its own way"),
+            Wait::Space(_) => unreachable!("handled by await_space"),
         };
         self.slots.stand(at, Stage::Parked(park));
     }
 
-    /// Names the operations whose locks have come.
+    /// Wakes or fails the operations whose lock waits have ended.
     fn step_ready(&mut self, now: Instant) {
         while let Some((op, result)) = self.locks.poll_ready() {
             let at = op.0 as usize;
@@ -546,16 +544,16 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Goes on with the transaction under way, and begins the next when one is due.
+    /// Advances the transaction in progress, and begins the next when one is due.
     fn step_transaction(&mut self, now: Instant) -> More {
         let dirty = self.items.usage().dirty_items;
         let mut more = self.transactions.step(&mut self.items, &mut self.loans, COPY_BUDGET);
-        let is_through = more == More::No;
+        let is_drained = more == More::No;
         if self.has_more_budget(now, dirty) {
             self.slots.wake(|park| *park == Park::Durable);
             more = More::Yes;
         }
-        let begins = is_through && self.transactions.is_idle() && self.is_transaction_due(now);
+        let begins = is_drained && self.transactions.is_idle() && self.is_transaction_due(now);
         if begins && self.begin_transaction(now) == More::Yes {
             more = More::Yes;
         }
@@ -587,16 +585,16 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Whether there is a transaction to send, and room for it.
+    /// Whether a transaction is ready, and the session can take it.
     fn can_send_transaction(&self) -> bool {
         self.transactions.is_unsent()
             && !self.suspended
-            && !self.ending.parting
+            && !self.ending.quiescing
             && self.way.session.is_up()
             && self.way.session.can_request(Kind::Transaction).is_ok()
     }
 
-    /// Sends the transaction when all of it is on the device.
+    /// Sends the transaction once it is on the device.
     fn send_transaction(&mut self, now: Instant) {
         if self.can_send_transaction()
             && self.due.not_before <= now
@@ -609,7 +607,7 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// The server has recorded the transaction, or has said so again.
+    /// Handles the server's acknowledgement of a transaction; `done` is `None` for a duplicate.
     fn on_transaction_done(
         &mut self,
         now: Instant,
@@ -627,7 +625,7 @@ impl<'m> Mount<'m> {
         Ok(())
     }
 
-    /// Changes up to some number have become durable: who waits for that goes on.
+    /// Notifies the locks and the waiting operations of a commit.
     fn on_durable(&mut self, now: Instant) {
         self.locks.on_durable(now, self.transactions.durable());
         self.slots.wake(|park| *park == Park::Durable);
@@ -693,7 +691,7 @@ impl<'m> Node<'m> for Mount<'m> {
         }
         self.step_questions(now);
         self.step_ending(now);
-        // What was asked and answered goes into the buffers.
+        // Serialize this step's requests and answers into the send buffers.
         self.way.session.step(now);
         self.trace_changes(now);
         match self.step_actions(now) {
@@ -709,7 +707,8 @@ impl<'m> Node<'m> for Mount<'m> {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let session = &self.way.session;
-        let up = session.is_up() && !self.ending.parting && session.can_request(Kind::Root).is_ok();
+        let up =
+            session.is_up() && !self.ending.quiescing && session.can_request(Kind::Root).is_ok();
         let root = (up && self.root_question.is_none()).then_some(self.ask_root_at);
         let statfs = up.then(|| self.numbers_due()).flatten();
         let orphans = up.then(|| self.orphans.poll_timeout()).flatten();

@@ -1,7 +1,4 @@
-//! The blocks of runs that a mount makes of its items: in memory until all are on the device.
-//!
-//! What this module deliberately doesn't know: which items they are, and whether the device keeps
-//! them.
+//! Buffers for the runs that a client builds, kept in memory until all are on the device.
 
 use super::items::{self, Copied};
 use crate::arena::{Arena, ArenaFull};
@@ -15,10 +12,10 @@ use zerocopy::transmute;
 
 /// The tag of the first block's write. The others follow.
 pub(super) const TAG_WRITES: u64 = 1;
-/// Writes under way at a time.
+/// Maximum writes in flight.
 const WRITES_MAX: u32 = 32;
 
-/// What is to happen to a block.
+/// The write state of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Waiting,
@@ -29,7 +26,7 @@ enum State {
 /// A block of a run.
 struct Slot<'m> {
     blkno: BlockNo,
-    /// None while the device has it.
+    /// `None` while the write is in flight.
     block: Option<&'m mut Block>,
     state: State,
     failures: u8,
@@ -37,10 +34,10 @@ struct Slot<'m> {
 
 /// The blocks of some runs, and the memory for them.
 pub(super) struct RunBlocks<'m> {
-    /// Those that are not in use: the first so many.
+    /// Free buffers: the first `spare_len` entries.
     spare: &'m mut [Option<&'m mut Block>],
     spare_len: usize,
-    /// Those of the runs.
+    /// The blocks of the runs: the first `len` entries.
     slots: &'m mut [Slot<'m>],
     pub(super) len: usize,
     /// The slots before this one are not waiting.
@@ -60,9 +57,9 @@ impl<'m> RunBlocks<'m> {
     }
 
     pub(super) fn take(&mut self) -> &'m mut Block {
-        let last = self.spare_len.checked_sub(1).expect("there are enough for all dirty items");
+        let last = self.spare_len.checked_sub(1).expect("buffers cover the dirty budget");
         self.spare_len = last;
-        self.spare[last].take().expect("the first so many are there")
+        self.spare[last].take().expect("entries below spare_len are set")
     }
 
     fn put(&mut self, block: &'m mut Block) {
@@ -70,7 +67,7 @@ impl<'m> RunBlocks<'m> {
         self.spare_len += 1;
     }
 
-    /// Appends an item to a run. False: the run is full.
+    /// Appends an item to a run. Returns false if the run is full.
     pub(super) fn push(&mut self, builder: &mut RunBuilder<'m>, item: &Copied<'_>) -> bool {
         let mut buffer = [0; items::VALUE_BYTES_MAX];
         let value = item.value.map(|value| &*value.copy_to(&mut buffer));
@@ -89,7 +86,7 @@ impl<'m> RunBlocks<'m> {
         }
     }
 
-    /// Ends a run: what the manifest is to say of it, and the memory for building the next.
+    /// Finishes a run. Returns its manifest entry, and the memory for building the next.
     pub(super) fn finish(
         &mut self,
         mut builder: RunBuilder<'m>,
@@ -106,7 +103,7 @@ impl<'m> RunBlocks<'m> {
         }
     }
 
-    /// Gives up a run, and all before it: the memory for building the next.
+    /// Discards this run and all earlier ones. Returns the memory for building the next.
     pub(super) fn abandon(&mut self, builder: RunBuilder<'m>) -> BuildSpace<'m> {
         let (space, blocks) = builder.abandon();
         blocks.into_iter().for_each(|block| self.put(block));
@@ -121,17 +118,17 @@ impl<'m> RunBlocks<'m> {
         self.len += 1;
     }
 
-    /// All are to be written again.
+    /// Marks all blocks to be written again.
     pub(super) fn rewind(&mut self) {
         self.slots[..self.len].iter_mut().for_each(|slot| slot.state = State::Waiting);
         (self.next, self.written) = (0, 0);
     }
 
-    /// None is needed any more, and none is under way.
+    /// Frees all buffers. No write may be in flight.
     pub(super) fn clear(&mut self) {
         assert_eq!(self.in_flight, 0);
         for index in 0..self.len {
-            let block = self.slots[index].block.take().expect("the device has given it back");
+            let block = self.slots[index].block.take().expect("no write is in flight");
             self.put(block);
         }
         (self.len, self.next, self.written) = (0, 0, 0);
@@ -148,12 +145,12 @@ impl<'m> RunBlocks<'m> {
         let slot = self.slots[..self.len].get_mut(self.next)?;
         slot.state = State::UnderWay;
         let tag = Tag(TAG_WRITES + self.next as u64);
-        let block = slot.block.take().expect("it waits");
+        let block = slot.block.take().expect("a waiting slot has its buffer");
         self.in_flight += 1;
         Some(BlockRequest { tag, op: BlockOp::Write(slot.blkno, block) })
     }
 
-    /// A write has ended. Says how often this block could not be written.
+    /// Handles a completed write. Returns how often this block's write has failed.
     pub(super) fn handle(&mut self, tag: Tag, block: &'m mut Block, ok: bool) -> u8 {
         let index = (tag.0 - TAG_WRITES) as usize;
         let slot = &mut self.slots[..self.len][index];

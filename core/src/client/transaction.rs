@@ -1,80 +1,75 @@
-//! Transactions of a mount: what is dirty becomes runs on the device, and the server records them.
+//! Client transactions: dirty items are written to the device as runs, which the server commits.
 //!
 //! ```text
-//!           begin        all copied        all written       flushed         handle_done
-//!   Idle ---------> Copying ------> Writing ------> Flushing ------> Ready ---------------> Idle
-//!    ^                                 |  ^             | again, some     |
-//!    |                                 |  +-------------+ times           |
-//!    +------- the attempt has failed --+----------------- handle_refused -+
+//!         begin        all copied        all written       flushed         handle_done
+//! Idle ---------> Copying ------> Writing ------> Flushing ------> Ready ---------------> Idle
+//!  ^                                 |  ^             | bounded         |
+//!  |                                 |  +-------------+ retries         |
+//!  +------- the attempt has failed --+----------------- handle_refused -+
 //! ```
 //!
 //! # Invariants
 //!
-//! * A transaction is cut between two runs of tasks: the items that are dirty, the blocks and
-//!   numbers that are used, and the blocks that are freed, are those of the same changes.
-//! * Nothing is begun that might not fit: blocks and numbers for the runs of all dirty items are
-//!   reserved before, and memory for the largest transaction is carved. While items are copied
-//!   there is no input or output, and nothing to wait for.
-//! * What is sent has been flushed, and stays the same until it is answered: whichever server
-//!   carries it out, carries it out once, by its number. An answer counts once, by the same.
-//! * A failed attempt loses nothing: its items, and what it used and freed, are the open
-//!   transaction's again. It has not used its number, because nobody has it but a server that knows
-//!   that nothing came of it.
-//! * A run's number is used in one attempt only. So a late block of a failed one can't pass for one
-//!   of its successor.
-//! * Each block is written only within blocks lent to this mount for runs, which nobody reads
-//!   before the server has recorded the transaction.
+//! * A transaction is cut between two task attempts, so its dirty items, its used blocks and inode
+//!   numbers, and its freed blocks all belong to the same changes.
+//! * A transaction that begins always fits: blocks and ids for the runs of all dirty items are
+//!   reserved first, and memory for the largest transaction is preallocated. Copying the items does
+//!   no I/O and never waits.
+//! * A transaction is flushed before it is sent, and does not change until it is answered. Its
+//!   number ensures that it is executed once, by whichever server, and that its answer counts once.
+//! * A failed attempt loses nothing: its items and its used and freed extents return to the open
+//!   transaction. It does not consume a number, because only a server that knows that it had no
+//!   effect has seen that number.
+//! * A run id is used in only one attempt, so a late write of a failed attempt cannot be mistaken
+//!   for a block of its successor.
+//! * Writes go only to blocks lent to this client for runs. No node reads them before the commit.
 //!
-//! # What changes bear
+//! # Sequence numbers
 //!
-//! Changes bear two numbers. By the first, [`seq`](Transactions::seq), locks know when the server
-//! has them. It is the mount's own, and counts attempts: what comes after a snapshot
-//! is not in it, whatever becomes of that.
+//! A change carries two sequence numbers. Locks use the first, [`seq`](Transactions::seq), to know
+//! when the change is committed. It is local to the client and counts attempts: a change after a
+//! snapshot is not part of that attempt, whatever its outcome.
 //!
-//! The second, [`feed_seq`](Transactions::feed_seq), stands in the items, and so in the feeds of
-//! changes. Up to the snapshot it is that of the open transaction. What comes after the snapshot
-//! belongs to the next one, of which the server has said nothing yet; so until the attempt ends
-//! changes bear the number that follows. If it fails, the same transaction is open still, and the
-//! feeds are not behind for it. The next transaction's own is that or a later one.
+//! The second, [`feed_seq`](Transactions::feed_seq), is stored in items and so appears in the
+//! change feeds. Up to the snapshot it is the open transaction's number. Later changes belong to
+//! the next transaction, which the server has not numbered yet, so until the attempt ends they
+//! carry the open number plus one. If the attempt fails, the same transaction is still open and the
+//! feeds do not fall behind. The next transaction's number is at least the open number plus one.
 //!
-//! So what a transaction lacks bears a number above the one that it names, which is that of the
-//! open transaction. Servers count on that when they say up to which number nothing more will come.
+//! So every change that a transaction omits has a number above the transaction's own. Servers rely
+//! on this when they compute the stable sequence number.
 //!
-//! # When the device fails
+//! # Device errors
 //!
-//! A block whose writing fails is written again, `TRIES` times. It is ours, and in memory.
+//! A failed block write is retried from memory, up to `TRIES` attempts.
 //!
-//! A flush that fails says nothing of what was lost before it: everything that was written since
-//! the last one that succeeded may be. Of that the runs are in memory. So all of them are written
-//! again, and flushed. File data are not: they were answered when they were written, and their
-//! memory went back. They may be lost whatever this mount does, also when the next flush succeeds,
-//! and nobody knows which. So the mount counts it, and whoever has a file open is told
-//! [`Io`](super::op::OpError::Io) once, when next asking whether data are durable. Metadata goes
-//! on: to give it up would turn lost data of a few files into lost changes of all of them, and a
-//! mount whose transactions arrive can still be moved away from the device in good order.
+//! After a failed flush, any write since the last successful flush may be lost. The runs are still
+//! in memory, so all are rewritten and flushed. File data is not: those writes were acknowledged
+//! and their buffers released. That data may be lost even if the next flush succeeds, and the
+//! client cannot know which. So it counts the failure, and each open file reports
+//! [`Io`](super::op::OpError::Io) once, at its next sync. Metadata commits continue: stopping them
+//! would turn lost data in a few files into lost changes in all, and a client that can still commit
+//! can be moved off the device cleanly.
 //!
-//! # When the server refuses
+//! # Refusals
 //!
-//! A refusal has changed nothing. But what is refused may have been carried out before, by a server
-//! whose answer was lost: then its runs are read, and another transaction of the same number would
-//! be taken for it. So the attempt has failed only if the server has compared the number with its
-//! record, as it has before it can say [`NoSpace`](ErrorCode::NoSpace),
+//! A refusal changes nothing. But an earlier server whose answer was lost may have committed the
+//! transaction. Its runs are then live, and a different transaction with the same number would be
+//! mistaken for it. So the attempt has failed only if the server has compared the number with its
+//! record, which it does before it returns [`NoSpace`](ErrorCode::NoSpace),
 //! [`Invalid`](ErrorCode::Invalid), [`TooMany`](ErrorCode::TooMany), [`Stale`](ErrorCode::Stale) or
-//! [`NotArrived`](ErrorCode::NotArrived).
-//! After anything else, [`Busy`](ErrorCode::Busy) or [`Io`](ErrorCode::Io) for one, the same
-//! transaction is to be sent again.
+//! [`NotArrived`](ErrorCode::NotArrived). After any other error, such as [`Busy`](ErrorCode::Busy)
+//! or [`Io`](ErrorCode::Io), the same transaction must be resent.
 //!
-//! [`NotArrived`](ErrorCode::NotArrived) says that a run isn't where the server looks for it. The
-//! device may have lost the write, so the next attempt writes everything again; or the mount's
-//! device isn't the server's any more, which the mount notices by itself within a lease.
+//! [`NotArrived`](ErrorCode::NotArrived) means that the server did not find a run on its device.
+//! Either the device lost the write, and the next attempt rewrites everything; or client and server
+//! no longer share a device, which the client detects within a lease.
 //!
-//! All these, and want of space, are the server's trouble, and pass: go on after a pause.
+//! These errors and lack of space are transient: retry after a delay.
 //! [`Invalid`](ErrorCode::Invalid), [`TooMany`](ErrorCode::TooMany) and [`Stale`](ErrorCode::Stale)
-//! say that server and mount don't agree about what is lent or which transaction is open: nothing
-//! more of this mount will become durable. Trying again harms nobody, but whoever drives this ends
-//! the mount after some tries. [`Evicted`](ErrorCode::Evicted) ends it at once.
-//!
-//! What this module deliberately doesn't know: the network, and when one is due.
+//! mean that server and client disagree about the loans or the open transaction, so nothing more
+//! will commit. Retrying is harmless, but the caller ends the mount after a few tries.
+//! [`Evicted`](ErrorCode::Evicted) ends it at once.
 
 use super::budget::DirtyBudget;
 use super::items::{self, Copied, Generation, ItemCache};
@@ -97,9 +92,9 @@ use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 use zerocopy::FromZeros;
 
-/// The flush.
+/// Tag of the flush.
 const TAG_FLUSH: Tag = Tag(0);
-/// How often a block is written, and the device flushed, before the attempt has failed.
+/// Attempts at a block write or a flush before the transaction attempt fails.
 const TRIES: u8 = 4;
 
 /// Why no transaction can begin.
@@ -107,37 +102,36 @@ const TRIES: u8 = 4;
 pub enum NotNow {
     /// The number of the first transaction is not known: see [`Transactions::open`].
     Closed,
-    /// The last one has not ended, or [`Transactions::step`] has not gone through its items.
+    /// The previous transaction has not ended, or [`Transactions::step`] has not finished cleaning
+    /// its items.
     Busy,
-    /// What was lent doesn't suffice for the runs. [`Loans::step`] asks for more; try again when
-    /// its request was answered.
+    /// The loans do not cover the runs. [`Loans::step`] requests more; retry after its answer.
     Loan,
 }
 
-/// A transaction has become durable.
+/// The result of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Durable {
-    /// All changes made under this number, and under lower ones, are durable.
+    /// All changes up to this local sequence number are durable.
     pub seq: Seq,
-    /// No change that is still to become durable, of any mount, bears this number, or an earlier
-    /// one.
+    /// The stable sequence number: no uncommitted change of any client is at or below it.
     pub stable: Seq,
-    /// The manifest with the transaction in it. The item cache knows of it.
+    /// The manifest that includes the transaction. The item cache has been notified of it.
     pub root: ManifestRoot,
 }
 
-/// An attempt has failed. Everything is as dirty as before; begin again, after a pause.
+/// The cause of a failed attempt. Its items are dirty again; retry after a delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The device has refused a block several times.
+    /// A block write failed repeatedly.
     Write,
-    /// The device has refused to flush several times.
+    /// The flush failed repeatedly.
     Flush,
-    /// The server has.
+    /// The server refused the transaction.
     Refused(ErrorCode),
 }
 
-/// What happened so far.
+/// Transaction statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Transactions that became durable.
@@ -148,7 +142,7 @@ pub struct Counters {
     pub runs: u64,
     /// Items in them.
     pub items: u64,
-    /// Blocks written, again ones included.
+    /// Blocks written, including rewrites.
     pub blocks: u64,
     /// Blocks whose writing failed and was tried again.
     pub writes_failed: u64,
@@ -158,38 +152,38 @@ pub struct Counters {
     pub flushes_failed: u64,
 }
 
-/// Where the transaction is.
+/// The phase of the current attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// There is none.
+    /// No attempt is in progress.
     Idle,
     /// Its items are being copied.
     Copying,
     /// Its blocks are being written.
     Writing,
-    /// All are written; `asked`: the device has been asked to flush.
-    Flushing { asked: bool },
-    /// It is, or is to be, at the server.
+    /// All blocks are written, and the flush is due or submitted.
+    Flushing { submitted: bool },
+    /// It is ready to be sent, or awaits the server's answer.
     Ready { sent: bool },
-    /// It has failed, and waits for the device to give back what it has.
+    /// It has failed, and waits for its in-flight writes.
     Failing(Failure),
 }
 
-/// See the module.
+/// The client's commit state machine. It runs one transaction at a time.
 pub struct Transactions<'m> {
     volume: Volume,
     filter_key: [u8; 16],
     limits: DirtyBudget,
     phase: Phase,
-    /// What of the item cache the transaction has taken; none if it has no items.
+    /// The transaction's item cache snapshot; `None` if it has no items.
     generation: Option<Generation>,
     space: Option<BuildSpace<'m>>,
-    /// The run being built, in the first of the pieces.
+    /// The run being built, in the first reservation.
     builder: Option<RunBuilder<'m>>,
     pieces: Vec<Piece, RUNS_MAX>,
     blocks: RunBlocks<'m>,
     flushes_failed: u8,
-    /// Some of what was written may be lost.
+    /// A failed flush may have lost some of its writes.
     doubted: bool,
     runs: &'m mut [RunRecord],
     runs_len: usize,
@@ -200,13 +194,13 @@ pub struct Transactions<'m> {
     root: CommitNo,
     /// Entries of the journal that it makes void.
     entries: u16,
-    /// The last transaction that was answered.
+    /// The number of the last committed transaction.
     number: u64,
-    /// What the server calls the next one; none before it has said so.
+    /// The server's sequence number for the open transaction; `None` until the server has sent one.
     open: Option<Seq>,
-    /// What changes bear now for locks.
+    /// The local sequence number of new changes.
     seq: Seq,
-    /// What the last changes bear that the transaction has.
+    /// The local sequence number of the last changes in the current attempt.
     snapshot: Seq,
     durable: Seq,
     failure: Option<Failure>,
@@ -214,11 +208,10 @@ pub struct Transactions<'m> {
 }
 
 impl<'m> Transactions<'m> {
-    /// Tags of its block requests are below this.
+    /// Upper bound on its block request tags.
     pub const TAGS: u64 = TAG_WRITES + RUNS_MAX as u64 * SEGMENT_BLOCKS;
 
-    /// Carves a transactions of this volume, with nothing begun. The limits must be valid: see
-    /// [`DirtyBudget::run_blocks`].
+    /// Allocates an idle state machine. The limits must be valid: see [`DirtyBudget::run_blocks`].
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &DirtyBudget,
@@ -256,38 +249,38 @@ impl<'m> Transactions<'m> {
         })
     }
 
-    /// Tells the number of the first transaction, from the first
-    /// [`RootNow`](crate::format::wire::message::RootNow) of this mount. Later calls, and a number
-    /// that can't be one, change nothing.
+    /// Sets the first transaction's sequence number, from the client's first
+    /// [`RootNow`](crate::format::wire::message::RootNow). Later calls, and the invalid number 0,
+    /// have no effect.
     pub fn open(&mut self, seq: Seq) {
         if self.open.is_none() && seq != Seq(0) {
             self.open = Some(seq);
         }
     }
 
-    /// The number that changes made now bear: it goes into [`fs::Context::seq`](super::fs::Context)
-    /// and so to the locks. Grows with each [`begin`](Self::begin). None until
-    /// [`open`](Self::open).
+    /// The local sequence number of new changes, which reaches the locks through
+    /// [`fs::Context::seq`](super::fs::Context). Each [`begin`](Self::begin) increments it. `None`
+    /// until [`open`](Self::open).
     #[must_use]
     pub fn seq(&self) -> Option<Seq> {
         self.open.map(|_| self.seq)
     }
 
-    /// The number that items changed now bear in the feeds: that of the open transaction, or, while
-    /// that is under way, the next. None until [`open`](Self::open).
+    /// The feed sequence number of new changes: the open transaction's, or the next one while that
+    /// is in flight. `None` until [`open`](Self::open).
     #[must_use]
     pub fn feed_seq(&self) -> Option<Seq> {
         self.open.map(|open| if self.is_idle() { open } else { open.next() })
     }
 
-    /// All changes that bear this number, or a lower one, are durable.
+    /// All changes up to this local sequence number are durable.
     #[must_use]
     pub fn durable(&self) -> Seq {
         self.durable
     }
 
-    /// Begins a transaction of everything dirty, used and freed up to now, written over this
-    /// manifest; of nothing, if there is nothing, which is for who waits for a number to pass.
+    /// Begins a transaction, based on manifest `root`, of everything dirty, used and freed so far.
+    /// An empty transaction only advances the sequence number.
     ///
     /// Changes wait ([`items::Wait::Snapshot`](super::items::Wait)) until [`step`](Self::step) has
     /// copied all items: see [`is_copying`](Self::is_copying).
@@ -330,8 +323,7 @@ impl<'m> Transactions<'m> {
         Ok(self.generation)
     }
 
-    /// Copies up to `budget` items, or lets the item cache go through as many of a transaction that
-    /// has ended.
+    /// Copies up to `budget` items, or lets the item cache clean as many of a finished transaction.
     pub fn step(&mut self, items: &mut ItemCache<'_>, loans: &mut Loans<'_>, budget: u32) -> More {
         match self.phase {
             Phase::Idle => return items.step(budget),
@@ -379,11 +371,11 @@ impl<'m> Transactions<'m> {
     }
 
     fn open_run(&mut self) -> RunBuilder<'m> {
-        let piece = self.pieces.first().expect("there is room for all that was dirty");
+        let piece = self.pieces.first().expect("the reservations cover all dirty items");
         let mut filter: Vec<&'m mut Block, FILTER_BLOCKS_MAX> = Vec::new();
         for _ in 0..piece.filter_blocks {
             let added = filter.push(self.blocks.take());
-            assert!(added.is_ok(), "no run has more");
+            assert!(added.is_ok(), "at most FILTER_BLOCKS_MAX filter blocks");
         }
         let space = self.space.take().expect("no run is being built");
         RunBuilder::new(&self.volume, &self.filter_key, piece.id, piece.blocks, space, filter)
@@ -408,36 +400,38 @@ impl<'m> Transactions<'m> {
         self.phase == Phase::Copying
     }
 
-    /// Whether nothing is begun.
+    /// Whether no attempt is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.phase == Phase::Idle
     }
 
-    /// The transaction, from when it may be sent until it is answered; the same all the time.
+    /// The transaction's message, once it is ready. It does not change until it is answered.
     #[must_use]
     pub fn message(&self) -> Option<Transaction<'_>> {
         let (Phase::Ready { .. }, Some(seq)) = (self.phase, self.open) else { return None };
         let [used, freed] = self.named();
         let runs = &self.runs[..self.runs_len];
         let made = Transaction::new(self.number + 1, seq, self.root, runs, used, freed);
-        Some(Transaction { entries: self.entries, ..made.expect("of our own making") })
+        Some(Transaction {
+            entries: self.entries,
+            ..made.expect("a locally built message is valid")
+        })
     }
 
-    /// What the transaction that was begun has used, and what it frees.
+    /// The used and the freed extents of the current attempt.
     #[must_use]
     pub fn named(&self) -> [PoolParts<'_>; 2] {
         let named = [&self.used[..self.used_len], &self.freed[..self.freed_len]];
-        named.map(|parts| PoolParts::new(parts).expect("of our own making"))
+        named.map(|parts| PoolParts::new(parts).expect("a locally built message is valid"))
     }
 
-    /// The transaction that was just begun makes so many entries of the journal void.
+    /// Sets the number of journal entries that the transaction just begun makes void.
     pub fn void(&mut self, entries: u16) {
         self.entries = entries;
     }
 
-    /// Whether there is a transaction which has still to be given to the session. That sends it
-    /// again when needed.
+    /// Whether a transaction has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
         self.phase == (Phase::Ready { sent: false })
@@ -449,17 +443,17 @@ impl<'m> Transactions<'m> {
         self.phase == (Phase::Ready { sent: true })
     }
 
-    /// The session has taken the transaction.
+    /// Records that the session has queued the transaction.
     pub fn handle_sent(&mut self) {
         if self.is_unsent() {
             self.phase = Phase::Ready { sent: true };
         }
     }
 
-    /// Takes note of an answer. None: it is not that of the transaction that was sent, but of one
-    /// that was answered before.
+    /// Handles the server's answer. Returns `None` for a duplicate answer to an earlier
+    /// transaction.
     ///
-    /// After it, [`durable`](Self::durable) is for the locks and for who waits for
+    /// Afterwards, pass [`durable`](Self::durable) to the locks, and wake the tasks that wait for
     /// [`fs::Wait::Durable`](super::fs::Wait).
     pub fn handle_done(
         &mut self,
@@ -486,9 +480,9 @@ impl<'m> Transactions<'m> {
         Some(Durable { seq: self.durable, stable: done.seq_stable, root: done.root })
     }
 
-    /// The server has refused the transaction that was sent. If it may have been carried out
-    /// before, it [is to be sent](Self::is_unsent) again, after a pause. Else the attempt has
-    /// failed, and nothing is lost: see [`poll_failure`](Self::poll_failure).
+    /// Handles a refusal. If the transaction may have been committed before, it [must be
+    /// resent](Self::is_unsent) after a delay. Otherwise the attempt has failed and nothing is
+    /// lost: see [`poll_failure`](Self::poll_failure).
     pub fn handle_refused(
         &mut self,
         items: &mut ItemCache<'_>,
@@ -504,11 +498,11 @@ impl<'m> Transactions<'m> {
         }
     }
 
-    /// Ends an attempt. What it has taken is as it was before it.
+    /// Fails the attempt, and restores its items and extents.
     fn fail(&mut self, items: &mut ItemCache<'_>, loans: &mut Loans<'_>, failure: Failure) {
         if let Some(generation) = self.generation.take() {
             let ended = items.snapshot_failed(generation);
-            assert!(ended, "it was begun");
+            assert!(ended, "the snapshot was begun");
         }
         for run in &self.runs[..self.runs_len] {
             loans.restore_run(run.entry.run(), run.entry.extent());
@@ -520,18 +514,18 @@ impl<'m> Transactions<'m> {
         self.counters.failures += 1;
     }
 
-    /// The attempt that has failed since this was last asked.
+    /// The failure since the last call, if any.
     pub fn poll_failure(&mut self) -> Option<Failure> {
         self.failure.take()
     }
 
-    /// A flush of the device has failed, whoever asked for it: what was written before may be lost,
-    /// also when the next one succeeds, and is written again after that.
+    /// Handles a failed flush from any component. Earlier writes may be lost even if the next flush
+    /// succeeds, so they are repeated after it.
     pub fn doubt(&mut self) {
         self.doubted = true;
     }
 
-    /// What happened so far.
+    /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
@@ -541,25 +535,25 @@ impl<'m> Transactions<'m> {
     pub fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
         match self.phase {
             Phase::Writing => self.blocks.poll(),
-            Phase::Flushing { asked: false } => {
-                self.phase = Phase::Flushing { asked: true };
+            Phase::Flushing { submitted: false } => {
+                self.phase = Phase::Flushing { submitted: true };
                 Some(BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush })
             }
             Phase::Idle
             | Phase::Copying
-            | Phase::Flushing { asked: true }
+            | Phase::Flushing { submitted: true }
             | Phase::Ready { .. }
             | Phase::Failing(_) => None,
         }
     }
 
-    /// Takes note of a finished request: one whose tag is below [`TAGS`](Self::TAGS).
+    /// Handles the completion of a request whose tag is below [`TAGS`](Self::TAGS).
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         let Completion { tag, op, result } = completion;
         match op {
             BlockOp::Write(_, block) => self.on_written(tag, block, result.is_ok()),
             BlockOp::Flush => self.on_flushed(result.is_ok()),
-            BlockOp::Read(..) => unreachable!("nothing is read"),
+            BlockOp::Read(..) => unreachable!("transactions issue no reads"),
         }
     }
 
@@ -573,7 +567,7 @@ impl<'m> Transactions<'m> {
             }
             Phase::Writing if self.blocks.written == self.blocks.len => {
                 match is_active(Mutant::TransactionBeforeFlush) {
-                    false => self.phase = Phase::Flushing { asked: false },
+                    false => self.phase = Phase::Flushing { submitted: false },
                     true => self.on_flushed(true),
                 }
             }
@@ -603,10 +597,10 @@ impl<'m> Transactions<'m> {
         };
     }
 
-    /// Requests that the device has not given back.
+    /// Number of block requests in flight.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
-        self.blocks.in_flight + u32::from(self.phase == (Phase::Flushing { asked: true }))
+        self.blocks.in_flight + u32::from(self.phase == (Phase::Flushing { submitted: true }))
     }
 }
 

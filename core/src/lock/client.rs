@@ -1,50 +1,46 @@
-//! The lock client: what this mount has been granted, which operations use it, and how it gives
-//! back what the server revokes.
+//! The lock client: the locks granted to this client, the operations that use them, and revocation.
 //!
-//! A lock, once granted, stays until the server revokes it, or until it has been idle for longest
-//! among too many. Revoking it goes through phases; what is in *italics* is the owner's part:
+//! A granted lock is kept until the server revokes it, or until it is the oldest of too many idle
+//! locks. Revocation has phases; the owner's work is in *italics*:
 //!
 //! ```text
-//!           acquire           Grant                      Revoke
-//!   (none) ---------> asked ----------> held, mode M -----------------> grace: as if held, while
-//!     ^               |   ^               ^   |                           |    operations use it,
-//!     |       Refuse  |   | retry         |   | idle, too many            |    for a bounded time
-//!     |               v   |               |   |                       unmapping  *pages*
-//!     +<---------- refused                |   v                           |
-//!     |  too often                        | draining <-- recalling <------+  *what is believed*
-//!     |                                   |   |  ^   operations beyond `to` wait, those inside
-//!     |                                   |   |  |   leave; *what is dirty is made durable*; and
-//!     |                                   |   |  |   what was told under it is forgotten
-//!     |                    `to` is read   |   v  |   something was let in meanwhile: once more
-//!     |                    +--------------+ dropping  *what is cached beyond `to` is dropped*
-//!     |     `to` is null   |                  |
-//!     +--------------------+------------------+
-//!           Release(kept = `to`)
+//!         acquire           Grant                      Revoke
+//! (none) -------> requested --------> held, mode M -----------------> Grace: usable as before,
+//!   ^               |   ^               ^   |                           |   for a bounded time
+//!   |       Refuse  |   | retry         |   | idle, too many            v
+//!   |               v   |               |   |                     InvalidatePages  *page cache*
+//!   +<---------- refused                |   v                           |
+//!   |  too often                        | Drain <-- InvalidateEntries <-+  *dentries*
+//!   |                                   |   |  ^   operations beyond `to` wait or finish;
+//!   |                                   |   |  |   *dirty items are committed*; cached
+//!   |                                   |   |  |   attributes are invalidated
+//!   |                    `to` is read   |   v  |   repeated if disturbed meanwhile
+//!   |                    +--------------+ DropItems  *items beyond `to` are dropped*
+//!   |     `to` is null   |                  |
+//!   +--------------------+------------------+
+//!         Release(kept = `to`)
 //! ```
 //!
-//! The mode changes at the very end: until then the mount *holds* the lock, reports it as held to a
-//! new server, and operations that must not wait because the dropping waits for them
-//! ([`Class::Notified`]) are served.
+//! The mode changes only at the end. Until then the client *holds* the lock, and reports it as held
+//! to a new leader.
 //!
 //! # Invariants
 //!
-//! * An operation is admitted only while a mode is held that covers what it wants, and not past the
-//!   lease. Only messages of the term greeted last change what is held.
-//! * A grant admits all operations that wait for it before a revoke that follows is looked at.
-//! * From the end of grace, which nothing extends, and of the recall of [`pages`], until the
-//!   release, no operation is admitted that `to` doesn't cover, but those the owner's own work
-//!   waits for.
-//! * A release comes after everything written is durable, and a dropping during which nothing was
-//!   let in.
-//! * Who may read no longer has forgotten what he was told before the lock is given back: see
+//! * An operation is admitted only if `mode` covers its request and the lease is valid. Only
+//!   messages of the current `term` change `mode`.
+//! * A grant admits all its waiters before a following revoke is processed.
+//! * Nothing extends the grace period. From its end and that of the [`pages`] invalidation until
+//!   the release, no operation is admitted that `to` does not cover, except readers that the
+//!   invalidation of dentries may wait for.
+//! * A release follows the commit of all writes under the lock, and an undisturbed pass of dropping
+//!   cached items.
+//! * A lock stops covering reads only after the kernel's caches under it are invalid: see
 //!   [`kernel_cache`].
-//! * An operation that holds a lock is never made to wait for it, nor to upgrade it, which two
-//!   mounts would do for ever.
-//! * Each lock owes the server at most one message at a time, made from its state when it is sent:
-//!   first what has been given back, then what is asked for. No message of the server adds to that,
-//!   so all are taken whether anything can be sent or not.
-//!
-//! What this module deliberately doesn't know: items, inodes, the kernel, the session.
+//! * An operation never waits for a lock that it holds, nor for an upgrade of it, on which two
+//!   clients would deadlock.
+//! * Each lock has at most one message due, derived from its state at send time: a release first,
+//!   then a request. Incoming messages queue nothing more, so they are handled even when nothing
+//!   can be sent.
 
 use super::table::Table;
 use super::{LockName, Mode, Refusal};
@@ -70,106 +66,104 @@ pub use limits::{Limits, LimitsError};
 pub(crate) use trace::Revocation;
 pub use trace::RevokePhase;
 
-/// An operation of the mount: its slot among those at work, below [`Limits::ops`].
+/// An operation's slot number, below [`Limits::ops`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u32);
 
-/// Whether an operation may be made to wait for a lock that is being revoked.
+/// How an operation uses a lock, which determines when a revoke blocks it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// It may.
+    /// It reads or changes items or file data.
     Ordinary,
     /// The owner's dropping of caches may wait for it: a kernel that is told to forget a page or a
     /// name waits for the requests that hold it. Served under the old grant.
     Notified,
-    /// It may, and reads [`pages`] that are kept afterwards.
+    /// It reads [`pages`] that the kernel keeps afterwards.
     Pages,
 }
 
-/// What came of acquiring a lock.
+/// The result of acquiring a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acquired {
     /// The operation holds it until it releases it.
     Held {
-        /// Changes when the right to read has lapsed meanwhile: what was read under another
-        /// number must be read again. Never 0.
+        /// Changes whenever read access has lapsed: data read under another value must be read
+        /// again. Never 0.
         refresh: u64,
     },
-    /// The operation is in line; [`LockClient::poll_ready`] will name it.
+    /// The operation is queued; [`LockClient::poll_ready`] will return it.
     Waiting,
 }
 
-/// Why an operation can't have a lock.
+/// The reason why an operation cannot get a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// It holds it in a mode that doesn't cover what it wants now. Two mounts that waited for each
-    /// other's read to end, to write, would do so for ever: it must release the lock first.
+    /// It holds the lock in a mode that does not cover the new request, and must release it first.
+    /// Two clients that each waited for the other's read to end would deadlock.
     Upgrade,
     /// It holds as many locks as one operation may.
     Holds,
-    /// The server has had no room, each time it was asked.
+    /// The server refused every retry for lack of capacity.
     Server(Refusal),
 }
 
-/// Something the owner is to do.
+/// Work that a revocation needs from the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Write back what is buffered under the lock and make durable what is dirty under it. Tell by
-    /// [`LockClient::mark_buffered`] and [`LockClient::on_durable`].
+    /// Commit the dirty items under the lock, then call [`LockClient::on_durable`].
     MakeDurable {
         /// The lock.
         name: LockName,
     },
-    /// Drop everything cached under the lock that `to` doesn't allow, here and in the kernel, and
-    /// tell by [`LockClient::caches_dropped`]. Requests of [`Class::Notified`] go on meanwhile.
+    /// Drop everything cached under the lock that `to` does not allow, then call
+    /// [`LockClient::caches_dropped`].
     DropCaches {
         /// The lock.
         name: LockName,
-        /// What will be held afterwards.
+        /// The mode held afterwards.
         to: Mode,
-        /// How often this was done already for this revoke, because something had been let in.
+        /// The number of earlier passes for this revoke, which had to be repeated.
         pass: u32,
     },
 }
 
-/// What to send in answer to a message.
+/// The reply to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
-    /// Nothing. What follows from the message comes from [`LockClient::poll_message`].
+    /// None. Any resulting messages come from [`LockClient::poll_message`].
     Nothing,
     /// A batch of [`LockClient::recover`] from this key on.
     Batch(Key),
 }
 
-/// A message that no server sends which keeps to the protocol. The session must end; greeting the
-/// next term sorts things out.
+/// A protocol violation by the server. The session must end; the next greeting resynchronizes the
+/// state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Violation {
-    /// It comes from a term that is not the one greeted last.
+    /// The message is not from the current term.
     Term,
-    /// A grant or a refusal of something that wasn't asked for, or the question what is held after
-    /// that was answered.
+    /// A grant or refusal without a request, or a recovery request after recovery has finished.
     NotAsked,
-    /// A grant that is not newer than the last, or the revoke of a grant that has not come.
+    /// A grant that is not newer than the last, or a revoke of a grant that has not arrived.
     Generation,
-    /// A grant of a lock that is being given back, a grant that takes away what is held, or a
-    /// revoke that leaves more than was held.
+    /// A grant during a revocation, a grant that lowers the mode, or a revoke that raises it.
     Revoking,
-    /// The server says that this client has no locks to report, though it holds some.
+    /// The server assumes that this client holds no locks, but it holds some.
     Forgotten,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// As if nothing had come, at most until then; but at least while somebody is hearing.
+    /// The lock is usable as before, at most until `until`, but at least until the reply barrier
+    /// has passed.
     Grace { until: Instant },
-    /// Pages beyond `to` are forgotten; who reads none is let in.
+    /// Pages beyond `to` are invalidated. Operations that read no pages are admitted.
     Unmapping,
-    /// What is believed beyond `to` is forgotten; who only reads is let in.
+    /// Dentries beyond `to` are invalidated. Readers are admitted.
     Recalling,
-    /// Users leave, then what is dirty is made durable: once they have left, the owner is told.
-    Emptying { told: bool },
-    /// The owner drops what is cached.
+    /// Users finish; then the owner is notified to commit the dirty items.
+    Emptying { notified: bool },
+    /// The owner drops its cached items.
     Dropping,
 }
 
@@ -178,20 +172,20 @@ struct Revoke {
     to: Mode,
     phase: Phase,
     pass: u32,
-    /// Since the dropping began an operation was let in that `to` doesn't cover, or `to` was
-    /// lowered.
+    /// Since this pass began, `to` was lowered or the kernel was given more to cache.
     disturbed: bool,
-    /// Until then somebody may not have [heard](LockClient::heard) what was told before it began.
-    hearing: Instant,
+    /// Until this time, a thread may not have [applied](LockClient::heard) a reply from before the
+    /// revoke.
+    barrier_until: Instant,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Lock {
-    /// What is held.
+    /// The mode held.
     mode: Mode,
-    /// What the server of this term takes to be held. More than `mode` when a release is due.
+    /// The mode that this term's server has on record. Exceeds `mode` while a release is due.
     told: Mode,
-    /// Which grant; 0 when it was reported to this term's server.
+    /// The grant's generation; 0 if the lock was recovered by this term's server.
     generation: u64,
     /// The outstanding request; null when there is none.
     asked: Mode,
@@ -200,7 +194,7 @@ struct Lock {
     users: [u32; 3],
     /// Holds that wait.
     waiters: List,
-    /// How many of them there are, by mode and class.
+    /// Number of waiters, by mode and class.
     waiting: [[u32; 3]; 3],
     refresh: u64,
     /// The newest transaction in which an item under it was dirtied.
@@ -234,7 +228,7 @@ impl Lock {
         retries: 0,
     };
 
-    /// Whether an operation may use it now, the lease aside.
+    /// Whether an operation may use the lock now, ignoring the lease.
     fn admits(&self, wanted: Mode, class: Class) -> bool {
         let drained = match (self.revoke, class) {
             (None, _) => self.mode,
@@ -266,7 +260,7 @@ impl Lock {
         count
     }
 
-    /// Users that hold more than `to`.
+    /// Whether any user holds more than `to`.
     fn users_beyond(&self, to: Mode) -> bool {
         Mode::USED.iter().any(|mode| self.users[mode.index()] > 0 && !to.covers(*mode))
     }
@@ -279,18 +273,18 @@ impl Lock {
         self.users != [0; 3]
     }
 
-    /// When grace is over although nothing else happens.
+    /// When the grace period ends if nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
         let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsUnheard));
-        revoke.map_or(end, |revoke| end.max(revoke.hearing.min(self.recalled_until(to))))
+        revoke.map_or(end, |revoke| end.max(revoke.barrier_until.min(self.recalled_until(to))))
     }
 
-    /// What the operations that wait need to be granted, the first of them at least.
+    /// The mode to request for the waiters. It covers at least the first.
     fn needs(&self, first: Mode) -> Mode {
         let combined =
             if first == Mode::Read && self.has_waiting_writer() { Mode::Write } else { first };
-        // Covered, it waits for the lease, or for a revoke to end.
+        // If the held mode covers it, the waiter waits for the lease or for a revoke to end.
         if self.mode.covers(first) { Mode::Null } else { combined }
     }
 
@@ -309,9 +303,9 @@ impl Lock {
 enum HoldState {
     /// The slot is free.
     Free,
-    /// In line for the lock.
+    /// Queued for the lock.
     Waiting,
-    /// In line for a slot for the lock.
+    /// Queued for a free slot in the lock table.
     Starved,
     /// The operation uses the lock.
     Using,
@@ -342,27 +336,27 @@ impl Hold {
 struct Op {
     /// The hold it waits for.
     waits: u32,
-    /// What came of its waiting.
+    /// The result of its wait.
     result: Result<(), Refused>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// The server is being told what is held, or has not been met yet.
+    /// Held locks are being reported to the server, or no server has been greeted yet.
     Recovering,
     Live,
 }
 
-/// A lock, for status.
+/// A lock's state, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct View {
     /// The lock.
     pub name: LockName,
-    /// What is held.
+    /// The mode held.
     pub mode: Mode,
-    /// What has been asked for.
+    /// The mode requested.
     pub asked: Mode,
-    /// What a revoke at work will leave.
+    /// The target mode of a revoke in progress.
     pub revoke: Option<Mode>,
     /// Operations that read, write and write only.
     pub users: [u32; 3],
@@ -375,13 +369,13 @@ pub struct LockClient<'m> {
     limits: Limits,
     term: Term,
     standing: Standing,
-    /// Past this nothing is admitted.
+    /// No operation is admitted from this time on.
     lease_until: Instant,
     /// The newest transaction that is durable.
     durable: Seq,
     /// The latest [`Lock::refresh`] given out.
     refresh: u64,
-    /// Older copies hold under no lock.
+    /// Block copies from earlier epochs are invalid under every lock.
     copies_since: Epoch,
     table: Table<'m>,
     locks: LazyVec<'m, Lock>,
@@ -390,11 +384,11 @@ pub struct LockClient<'m> {
     ops: LazyVec<'m, Op>,
     /// In `Lock::waiters` or `starved`.
     in_waiters: LazyVec<'m, Link>,
-    /// Holds in line for a slot.
+    /// Holds queued for a slot in the lock table.
     starved: List,
     /// In `ready`.
     in_ready: LazyVec<'m, Link>,
-    /// Operations that need no longer wait.
+    /// Operations whose wait has ended.
     ready: List,
     in_idle: LazyVec<'m, Link>,
     /// Idle locks, the longest idle first.
@@ -403,27 +397,27 @@ pub struct LockClient<'m> {
     /// Locks with a message due.
     outbox: List,
     in_actions: LazyVec<'m, Link>,
-    /// Locks with an action due: which follows from the phase.
+    /// Locks with an action due. The phase determines which.
     actions: List,
     in_revoking: LazyVec<'m, Link>,
     /// Locks with a revoke.
     revoking: List,
     in_timed: LazyVec<'m, Link>,
-    /// Locks in grace, still believed in, or to be asked for again.
+    /// Locks that wait for the end of grace, a TTL or a retry delay.
     timed: List,
     in_recalls: LazyVec<'m, Link>,
-    /// Locks under which something is believed that is to be forgotten.
+    /// Locks with a kernel cache invalidation due.
     recalls: List,
-    /// Recalls given out.
-    recalled: u64,
-    /// Nothing is believed any more after this.
-    believed_until: Instant,
+    /// Number of invalidations issued.
+    invalidations: u64,
+    /// All TTLs given to the kernel have expired by this time.
+    cached_until: Instant,
     unrest: Unrest,
     pub(crate) phase_log: trace::PhaseLog,
 }
 
 impl<'m> LockClient<'m> {
-    /// A client of valid limits that holds nothing and knows no server.
+    /// Allocates a lock client with no locks and no server. The limits must be valid.
     pub fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<LockClient<'m>, ArenaFull> {
         let holds = limits.ops * limits.holds_per_op;
         let locks = limits.locks;
@@ -455,14 +449,14 @@ impl<'m> LockClient<'m> {
             timed: List::EMPTY,
             in_recalls: arena.lazy(locks)?,
             recalls: List::EMPTY,
-            recalled: 0,
-            believed_until: Instant(0),
+            invalidations: 0,
+            cached_until: Instant(0),
             unrest: Unrest::default(),
             phase_log: trace::PhaseLog::default(),
         })
     }
 
-    /// The lease has been renewed: it ends at `until`. What waited for it goes on.
+    /// Extends the lease to `until`, and admits the operations that waited for it.
     pub fn handle_lease(&mut self, now: Instant, until: Instant) {
         let was_suspended = self.is_suspended(now);
         self.lease_until = self.lease_until.max(until);
@@ -477,16 +471,16 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// Whether the lease is over: nothing that was read may be answered, nothing submitted. What is
-    /// held is not lost by that.
+    /// Whether the lease has expired. Then no read result may be returned and no I/O submitted.
+    /// Held locks are kept.
     #[must_use]
     pub fn is_suspended(&self, now: Instant) -> bool {
         now >= self.lease_until && !is_active(Mutant::AnswerAfterLease)
     }
 
-    /// Lets the operation use the lock, or puts it in line. To be called again with the same
-    /// arguments after a wait; an operation that asks for another lock gives up its place. Holding
-    /// a mode that covers what is wanted, it is always answered at once.
+    /// Lets the operation use the lock, or queues it. After a wait, call again with the same
+    /// arguments; requesting another lock cancels the wait. An operation that already holds a
+    /// covering mode succeeds at once.
     pub fn acquire(
         &mut self,
         now: Instant,
@@ -495,7 +489,7 @@ impl<'m> LockClient<'m> {
         mode: Mode,
         class: Class,
     ) -> Result<Acquired, Refused> {
-        assert!(mode != Mode::Null, "null can't be acquired");
+        assert!(mode != Mode::Null, "the null mode cannot be acquired");
         self.grow_ops(op);
         if let Some(index) = self.find_hold(op, &name) {
             let hold = self.holds[index as usize];
@@ -538,7 +532,7 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// The operation is over: it uses nothing and waits for nothing.
+    /// Releases all locks of a finished operation, and cancels its wait.
     pub fn release_all(&mut self, now: Instant, op: OpId) {
         for index in self.op_holds(op) {
             self.drop_hold(now, index);
@@ -549,7 +543,7 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// The next operation that need not wait any longer: it holds the lock now, or can't have it.
+    /// The next operation whose wait has ended: it holds the lock now, or was refused.
     pub fn poll_ready(&mut self) -> Option<(OpId, Result<(), Refused>)> {
         let op = self.ready.pop_front(&mut self.in_ready)?;
         Some((OpId(op), self.ops[op as usize].result))
@@ -557,16 +551,16 @@ impl<'m> LockClient<'m> {
 
     /// An item under the lock was dirtied in this transaction, by an operation that may write.
     pub fn mark_dirty(&mut self, name: &LockName, seq: Seq) {
-        let slot = self.table.find(name).expect("only what is locked is dirtied");
+        let slot = self.table.find(name).expect("a dirty item needs a lock");
         let lock = &mut self.locks[slot as usize];
-        assert!(lock.mode.writes(), "only what is locked to write is dirtied");
+        assert!(lock.mode.writes(), "a dirty item needs a write lock");
         lock.dirty = lock.dirty.max(seq);
     }
 
     /// There are, or there are no longer, data under the lock that are in no transaction yet.
     pub fn mark_buffered(&mut self, now: Instant, name: &LockName, buffered: bool) {
         let Some(slot) = self.table.find(name) else {
-            assert!(!buffered, "only what is locked is dirtied");
+            assert!(!buffered, "a dirty item needs a lock");
             return;
         };
         self.locks[slot as usize].buffered = buffered;
@@ -580,32 +574,31 @@ impl<'m> LockClient<'m> {
         let mut next = self.revoking.front();
         while let Some(slot) = next {
             next = List::next(&self.in_revoking, slot);
-            // What is still dirty was dirtied after the transaction began: another one is needed.
-            if let Some(Revoke { phase: Phase::Emptying { told }, .. }) =
+            // Anything still dirty was dirtied after the transaction began, and needs another.
+            if let Some(Revoke { phase: Phase::Emptying { notified }, .. }) =
                 &mut self.locks[slot as usize].revoke
             {
-                *told = false;
+                *notified = false;
             }
             self.advance(now, slot);
         }
         self.trim(now);
     }
 
-    /// What [`Action::DropCaches`] asked for is done. If something was let in meanwhile, it will be
-    /// asked for again.
+    /// Completes [`Action::DropCaches`]. If the pass was disturbed, the action is issued again.
     pub fn caches_dropped(&mut self, now: Instant, name: &LockName) {
         let Some(slot) = self.table.find(name) else { return };
-        let told = !self.in_actions[slot as usize].is_listed();
+        let is_issued = !self.in_actions[slot as usize].is_listed();
         let lock = &mut self.locks[slot as usize];
         let dirty = lock.is_dirty(self.durable);
         let Some(revoke) = &mut lock.revoke else { return };
-        if revoke.phase != Phase::Dropping || !told {
+        if revoke.phase != Phase::Dropping || !is_issued {
             return;
         }
         if revoke.disturbed || dirty {
             revoke.disturbed = false;
             revoke.pass += 1;
-            revoke.phase = Phase::Emptying { told: false };
+            revoke.phase = Phase::Emptying { notified: false };
         } else {
             lock.mode = revoke.to;
             lock.revoke = None;
@@ -619,7 +612,7 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// Does what has become due by `now`.
+    /// Handles the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         let mut next = self.timed.front();
         while let Some(slot) = next {
@@ -633,8 +626,7 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called. Walks the locks that wait for
-    /// some time.
+    /// When [`handle_timeout`](Self::handle_timeout) must be called. Walks the `timed` list.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = self
@@ -644,7 +636,7 @@ impl<'m> LockClient<'m> {
         times.min()
     }
 
-    /// When the lock goes on although nothing else happens.
+    /// The lock's next timer.
     fn next_time(&self, lock: &Lock) -> Option<Instant> {
         match lock.revoke {
             Some(Revoke { phase: Phase::Grace { until }, to, .. }) => {
@@ -660,16 +652,16 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    /// The next thing for the owner to do.
+    /// The owner's next action.
     pub fn poll_action(&mut self) -> Option<Action> {
         let slot = self.actions.pop_front(&mut self.in_actions)?;
-        let name = self.table.name(slot).expect("a lock that is being given back");
-        let revoke = self.locks[slot as usize].revoke.expect("a lock that is being given back");
+        let name = self.table.name(slot).expect("the lock is being revoked");
+        let revoke = self.locks[slot as usize].revoke.expect("the lock is being revoked");
         match revoke.phase {
             Phase::Emptying { .. } => Some(Action::MakeDurable { name }),
             Phase::Dropping => Some(Action::DropCaches { name, to: revoke.to, pass: revoke.pass }),
             Phase::Grace { .. } | Phase::Unmapping | Phase::Recalling => {
-                unreachable!("has no action")
+                unreachable!("this phase has no action")
             }
         }
     }
@@ -689,7 +681,7 @@ impl<'m> LockClient<'m> {
         })
     }
 
-    /// How a lock is held.
+    /// The mode in which a lock is held.
     #[must_use]
     pub fn mode(&self, name: &LockName) -> Mode {
         self.table.find(name).map_or(Mode::Null, |slot| self.locks[slot as usize].mode)
@@ -701,19 +693,19 @@ impl<'m> LockClient<'m> {
         self.table.used()
     }
 
-    /// Starts to give a lock back, or lowers what a revoke at work will leave.
+    /// Starts a revocation, or lowers the target mode of one in progress.
     fn start_revoke(&mut self, now: Instant, slot: u32, to: Mode, phase: Phase) {
         let lock = &mut self.locks[slot as usize];
-        let hearing = lock.recalled_until(to);
+        let barrier_until = lock.recalled_until(to);
         match &mut lock.revoke {
             Some(revoke) => {
                 if !to.covers(revoke.to) {
-                    (revoke.to, revoke.hearing) = (to, hearing);
+                    (revoke.to, revoke.barrier_until) = (to, barrier_until);
                     revoke.disturbed = true;
                 }
             }
             None => {
-                lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, hearing });
+                lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, barrier_until });
                 self.revoking.push_back(&mut self.in_revoking, slot);
                 self.trace_phase(now, slot);
             }
@@ -721,14 +713,14 @@ impl<'m> LockClient<'m> {
         self.advance(now, slot);
     }
 
-    /// Gives back the longest idle lock, if any is idle.
+    /// Starts to release the longest idle lock, if any.
     fn give_back_idle(&mut self, now: Instant) {
         if let Some(slot) = self.idle.front() {
             self.start_revoke(now, slot, Mode::Null, Phase::Grace { until: now });
         }
     }
 
-    /// Goes through as many phases as can be gone through, and admits who can be admitted.
+    /// Advances through as many phases as possible, then admits the admissible waiters.
     fn advance(&mut self, now: Instant, slot: u32) {
         while let Some(phase) = self.next_phase(now, slot) {
             let revoke = self.locks[slot as usize].revoke;
@@ -739,11 +731,11 @@ impl<'m> LockClient<'m> {
             let revoke = lock.revoke.as_mut().expect("it has a next phase");
             revoke.phase = phase;
             match phase {
-                Phase::Grace { .. } | Phase::Recalling | Phase::Emptying { told: false } => {}
+                Phase::Grace { .. } | Phase::Recalling | Phase::Emptying { notified: false } => {}
                 Phase::Unmapping => {
                     self.actions.exclude(&mut self.in_actions, slot);
                 }
-                Phase::Emptying { told: true } => {
+                Phase::Emptying { notified: true } => {
                     self.actions.include(&mut self.in_actions, slot);
                 }
                 Phase::Dropping => {
@@ -767,7 +759,7 @@ impl<'m> LockClient<'m> {
             }
             Phase::Unmapping => (!lock.pages.are_beyond(to)).then_some(Phase::Recalling),
             Phase::Recalling => {
-                (now >= lock.recalled_until(to)).then_some(Phase::Emptying { told: false })
+                (now >= lock.recalled_until(to)).then_some(Phase::Emptying { notified: false })
             }
             // `to` was lowered since.
             Phase::Emptying { .. } if lock.pages.are_beyond(to) => Some(Phase::Unmapping),
@@ -776,12 +768,14 @@ impl<'m> LockClient<'m> {
                 let over = now >= lock.believed_until(to) && !lock.has_acls_beyond(to);
                 over.then_some(Phase::Dropping)
             }
-            Phase::Emptying { told } => (!told).then_some(Phase::Emptying { told: true }),
+            Phase::Emptying { notified } => {
+                (!notified).then_some(Phase::Emptying { notified: true })
+            }
             Phase::Dropping => None,
         }
     }
 
-    /// Admits, of those in line for the lock, all that can be.
+    /// Admits all admissible waiters of the lock.
     fn admit_waiters(&mut self, now: Instant, slot: u32) {
         let lock = &self.locks[slot as usize];
         let Some(last) = lock.waiters.back().filter(|_| !self.is_suspended(now)) else { return };
@@ -843,15 +837,15 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    /// Gives back what is idle beyond the limit, or while an operation waits for a slot; and gives
-    /// free slots to those that wait for one.
+    /// Releases idle locks while there are too many or an operation waits for a slot, and assigns
+    /// free slots to such operations.
     fn trim(&mut self, now: Instant) {
         loop {
             let wanting = self.starved.len() > self.revoking.len();
             let room = self.table.used() < self.table.slots();
             if let Some(index) = self.starved.front().filter(|_| room) {
                 self.starved.remove(&mut self.in_waiters, index);
-                assert!(self.queue_hold(now, index), "there is room");
+                assert!(self.queue_hold(now, index), "the table has a free slot");
             } else if (self.idle.len() > self.limits.idle || wanting) && !self.idle.is_empty() {
                 self.give_back_idle(now);
             } else {
@@ -860,8 +854,8 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    /// Puts a hold that is in no list in line for its lock, and admits it if it can be. Says
-    /// whether there was a slot for the lock.
+    /// Queues an unlisted hold for its lock, and admits it if possible. Returns false if the lock
+    /// table has no free slot.
     fn queue_hold(&mut self, now: Instant, index: u32) -> bool {
         let Hold { name, mode, class, .. } = self.holds[index as usize];
         let Some(slot) = self.table.find(&name).or_else(|| self.table.insert(name)) else {
@@ -878,7 +872,7 @@ impl<'m> LockClient<'m> {
         true
     }
 
-    /// Takes a hold out of its line and frees it.
+    /// Removes a hold from its queue and frees it.
     fn unqueue_hold(&mut self, index: u32) {
         let Hold { state, lock, mode, class, .. } = self.holds[index as usize];
         match state {
@@ -888,7 +882,7 @@ impl<'m> LockClient<'m> {
                 lock.waiting[mode.index()][class as usize] -= 1;
             }
             HoldState::Starved => self.starved.remove(&mut self.in_waiters, index),
-            HoldState::Free | HoldState::Using => unreachable!("is in no line"),
+            HoldState::Free | HoldState::Using => unreachable!("the hold is not queued"),
         }
         self.holds[index as usize] = Hold::FREE;
         self.ops[(index / self.limits.holds_per_op) as usize].waits = NONE;

@@ -1,5 +1,5 @@
-//! Compactions of a mount over a disk in memory that fails now and then: what comes out is what a
-//! map says, or nothing comes out, and what is said of it is true when it is said.
+//! Remote compaction on an in-memory disk with injected errors. The output matches a model or the
+//! job fails, and each result is true when it is reported.
 
 extern crate std;
 
@@ -26,7 +26,7 @@ use std::vec::Vec;
 type Items = BTreeMap<KeyBytes, Option<Vec<u8>>>;
 
 const LIMITS: CompactLimits = CompactLimits { at_once: 2, frames: 32 };
-/// Blocks from here on are for what is made.
+/// First block of the space for output runs.
 const SPACE: u64 = 8192;
 
 fn volume() -> Super {
@@ -46,7 +46,7 @@ struct Rig {
     disk: BTreeMap<u64, Block>,
     flying: Vec<BlockRequest<'static>>,
     rng: Rng,
-    /// One transfer in so many fails. 0: none.
+    /// One in this many requests fails. 0 disables errors.
     errors: u64,
     next: u64,
     /// Blocks written since the last flush.
@@ -89,7 +89,7 @@ impl Rig {
         items
     }
 
-    /// A run of these items, on the disk.
+    /// Writes a run of these items to the disk.
     fn build(&mut self, items: &Items) -> ManifestEntry {
         let (of, filter_key) = (volume().volume(), volume().fields().name_key);
         let filter = (0..filter_blocks(items.len() as u64)).map(|_| fresh());
@@ -112,7 +112,7 @@ impl Rig {
         builder.entry().0
     }
 
-    /// Asks to merge these runs of level 0, the oldest first.
+    /// Requests a compaction of these level-0 runs, oldest first.
     fn ask(&mut self, id: u64, runs: &[ManifestEntry], at: u64) -> Result<(), ErrorCode> {
         let uppers: Vec<_> =
             (5..).zip(runs).map(|(order, entry)| CompactRunRecord::new(order, entry)).collect();
@@ -126,7 +126,7 @@ impl Rig {
         self.compactor.handle_compact(&compact.unwrap())
     }
 
-    /// Lets the compactor and the device each do something. Whether anything is left to do.
+    /// Steps the compactor and completes one block request. Returns whether work remains.
     fn turn(&mut self) -> bool {
         let more = self.compactor.step();
         self.flying.extend(std::iter::from_fn(|| self.compactor.poll_request()));
@@ -152,10 +152,11 @@ impl Rig {
         true
     }
 
-    /// What is said in the end, and answered: the error, or the items of the runs that were made.
+    /// Runs a compaction to its end and acknowledges it. Returns its error or its output item
+    /// count.
     fn result(&mut self, id: u64) -> Result<u64, ErrorCode> {
         while !self.compactor.has_result() {
-            assert!(self.turn() || self.compactor.has_result(), "it hangs");
+            assert!(self.turn() || self.compactor.has_result(), "no progress");
         }
         let result = self.compactor.result().unwrap();
         assert_eq!(result.id, id);
@@ -164,12 +165,12 @@ impl Rig {
             None => Ok(result.runs().map(|entry| u64::from(entry.items.get())).sum()),
         };
         let writes = |request: &BlockRequest<'_>| matches!(request.op, BlockOp::Write(..));
-        assert!(!self.flying.iter().any(writes), "something is still being written");
-        assert!(said.is_err() || self.unflushed.is_empty(), "something was not flushed");
+        assert!(!self.flying.iter().any(writes), "a write is still in flight");
+        assert!(said.is_err() || self.unflushed.is_empty(), "a write was not flushed");
         self.compactor.handle_result_sent();
         assert!(self.compactor.result().is_none(), "one at a time");
         self.compactor.handle_result_answered(Some(ErrorCode::Busy));
-        assert!(self.compactor.has_result(), "who was busy is told again");
+        assert!(self.compactor.has_result(), "the result is resent after Busy");
         assert!(self.compactor.result().is_some());
         self.compactor.handle_result_sent();
         self.compactor.handle_result_answered(None);
@@ -178,7 +179,7 @@ impl Rig {
 }
 
 #[test]
-fn what_is_asked_is_merged_or_fails() {
+fn compaction_matches_model_or_reports_io_error() {
     let mut totals = Counters::default();
     for seed in 0..60 {
         let mut rig = Rig::new(seed);
@@ -207,7 +208,7 @@ fn what_is_asked_is_merged_or_fails() {
 }
 
 #[test]
-fn what_the_flush_of_another_may_have_lost_is_not_said_to_be_there() {
+fn failed_flush_of_another_component_fails_compaction() {
     let mut rig = Rig::new(1);
     let runs = [rig.run().1, rig.run().1];
     rig.ask(1, &runs, SPACE).unwrap();
@@ -221,7 +222,7 @@ fn what_the_flush_of_another_may_have_lost_is_not_said_to_be_there() {
 }
 
 #[test]
-fn a_new_server_hears_of_nothing_until_all_is_over() {
+fn ready_is_sent_to_new_leader_after_jobs_are_cancelled() {
     for turns in 0..40 {
         let mut rig = Rig::new(turns);
         let runs: Vec<_> = (0..4).map(|_| rig.run().1).collect();
@@ -235,10 +236,10 @@ fn a_new_server_hears_of_nothing_until_all_is_over() {
         assert_eq!(rig.ask(4, &runs, SPACE), Err(ErrorCode::Busy), "it is not ready");
         while rig.compactor.ready().is_none() {
             assert!(!rig.compactor.has_result());
-            assert!(rig.turn() || rig.compactor.ready().is_some(), "it hangs");
+            assert!(rig.turn() || rig.compactor.ready().is_some(), "no progress");
         }
         let touches = |request: &BlockRequest<'_>| !matches!(request.op, BlockOp::Read(..));
-        assert!(!rig.flying.iter().any(touches), "something may still be written");
+        assert!(!rig.flying.iter().any(touches), "a write or flush is still in flight");
         rig.compactor.handle_ready_sent();
         assert!(rig.compactor.ready().is_none());
         rig.compactor.handle_ready_answered(None);
@@ -250,7 +251,7 @@ fn a_new_server_hears_of_nothing_until_all_is_over() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_compaction_request_is_refused() {
     let mut rig = Rig::new(1);
     let runs: Vec<_> = (0..3).map(|_| rig.run().1).collect();
     let upper = [CompactRunRecord::new(7, &runs[0])];
@@ -260,13 +261,14 @@ fn what_makes_no_sense_is_refused() {
     let good = space(1000, SPACE, 100);
     let inside = runs[0].extent().start().0;
     for (target, uppers, lowers, spaces) in [
-        // Into no level there is.
+        // The target level does not exist.
         (10, &upper[..], &[][..], &good),
-        // Two on top, below level 0.
+        // Two upper runs from a level other than 0.
         (2, &two[..], &[][..], &good),
-        // Something below what is only joined.
+        // Lower runs in an intra-L0 compaction.
         (0, &two[..], &upper[..], &good),
-        // Space that is longer than a segment, outside the volume, an input's, and for its number.
+        // Output space: longer than a segment, outside the volume, over an input, with an input's
+        // id.
         (1, &upper[..], &[][..], &space(1000, SPACE, SEGMENT_BLOCKS + 1)),
         (1, &upper[..], &[][..], &space(1000, u64::MAX / 2, 100)),
         (1, &upper[..], &[][..], &space(1000, inside, 1)),
@@ -281,7 +283,7 @@ fn what_makes_no_sense_is_refused() {
         }
     }
     assert!(rig.compactor.is_idle());
-    // A block that is not of this run any more.
+    // An input block has been overwritten.
     rig.disk.insert(inside, Block::ZERO);
     rig.ask(9, &runs, SPACE).unwrap();
     assert_eq!(rig.result(9), Err(ErrorCode::Corrupt));

@@ -1,15 +1,13 @@
-//! The runs that hold what the open transaction has logged: few, however many entries there were.
+//! The stack of runs that holds the open transaction's logged items.
 //!
-//! Each entry has one new run. That takes in the runs on top of the stack which are no larger than
-//! it, the way a binary counter carries: so n entries leave about log n runs, and copy each item
-//! about as often. Items come from the cache, where they are dirty; only their keys are kept here.
+//! Each entry adds one run, which absorbs the runs on top of the stack that are no larger than it,
+//! like the carry of a binary counter. So n entries leave about log n runs, and copy each item
+//! about log n times. The dirty items stay in the item cache; only their keys are kept here.
 //!
 //! # Invariants
 //!
-//! * Of each key that was logged, the topmost run that has it has the version of the last entry.
-//! * There are at most as many runs as a transaction may have.
-//!
-//! What this module deliberately doesn't know: how blocks get to the device.
+//! * For each logged key, the topmost run that contains it has its version as of the last entry.
+//! * `runs` holds at most as many runs as a transaction may have.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::FIRST;
@@ -24,28 +22,28 @@ use crate::format::wire::message::{RUNS_MAX, RunRecord};
 use crate::lsm::build::{BuildSpace, RunBuilder};
 use heapless::Vec;
 
-/// Blocks of a run at the most. It is made in one step, while all changes wait.
+/// Maximum blocks of a run. A run is built in one step, during which all changes wait.
 pub(super) const RUN_BLOCKS_MAX: u32 = 64;
-/// Keys of all runs together.
+/// Maximum keys in all runs together.
 const KEYS_MAX: u32 = 4 * UNLOGGED_MAX;
-/// So many items fit one block as a rule: to take them in costs the device nothing.
+/// This many items usually fit one block, so absorbing them costs no extra I/O.
 const ITEMS_FEW: usize = 40;
 
-// One filter block does.
+// One filter block suffices.
 const _: () = assert!(UNLOGGED_MAX <= FILTER_ITEMS);
 
-/// The changes don't fit. The stack is of no use until it is cleared.
+/// The changes do not fit. The stack is unusable until it is cleared.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TooMuch;
 
-/// See the module.
+/// The logged runs and their keys.
 pub(super) struct Stack<'m> {
     volume: Volume,
     filter_key: [u8; 16],
     space: Option<BuildSpace<'m>>,
     /// Oldest first.
     runs: Vec<RunRecord, RUNS_MAX>,
-    /// Those of each run, one run after the other.
+    /// The keys of all runs, concatenated in run order.
     keys: &'m mut [Key],
 }
 
@@ -68,7 +66,7 @@ impl<'m> Stack<'m> {
         self.runs.clear();
     }
 
-    /// Whether little more fits.
+    /// Whether the stack is nearly full.
     pub(super) fn is_high(&self) -> bool {
         self.keys_used() > (KEYS_MAX - UNLOGGED_MAX) as usize
     }
@@ -77,8 +75,8 @@ impl<'m> Stack<'m> {
         self.runs.iter().map(items_of).sum()
     }
 
-    /// Makes a run, at the beginning of `room`, with all that has changed since the last. Says how
-    /// many blocks it has: none if nothing has.
+    /// Builds a run of all changes since the last one, at the start of `room`. Returns its size in
+    /// blocks: 0 if nothing has changed.
     pub(super) fn push(
         &mut self,
         items: &mut ItemCache<'_>,
@@ -118,7 +116,7 @@ impl<'m> Stack<'m> {
         }
         let (run, space) = blocks.finish(builder);
         self.space = Some(space);
-        self.runs.push(RunRecord::new(&run)).expect("room was made");
+        self.runs.push(RunRecord::new(&run)).expect("a full stack was popped");
         Ok(run.blocks())
     }
 }
@@ -127,7 +125,7 @@ fn items_of(run: &RunRecord) -> usize {
     run.entry.items.get() as usize
 }
 
-/// Whether a new run of so many items takes in the one below it.
+/// Whether a new run of `new` items absorbs the run of `top` items below it.
 fn takes_in(new: usize, top: usize) -> bool {
     new + top <= ITEMS_FEW || (top <= new && new + top <= UNLOGGED_MAX as usize)
 }

@@ -1,30 +1,28 @@
-//! An entry's way to the device: four trips, two of them flushes.
+//! The journal's write path: four device round trips per entry, two of them flushes.
 //!
 //! ```text
-//!          keep_entry       write_entry
-//!   Idle -------------> Kept ----------> Run ---> Flush ---> Entry ---> Seal ---> Idle
-//!     |                                                                  ^
-//!     +-------------------------- flush_data ----------------------------+
+//!        stage_entry      write_entry
+//! Idle -------------> Staged --------> Run ---> Flush ---> Entry ---> Seal ---> Idle
+//!   |                                                                  ^
+//!   +-------------------------- flush_data ----------------------------+
 //! ```
 //!
-//! # The bulletin
+//! # The eviction epoch block
 //!
-//! A mount may have been evicted without knowing, if its clock has stood still or somebody has
-//! wrongly called it gone. So a leader writes the [`Bulletin`] and then reads the journal, and a
-//! mount writes its entry and then reads the bulletin: one of the two sees what the other wrote.
-//! No clock is asked.
+//! A client may be unaware of its eviction if its clock stopped, or if it was wrongly declared
+//! fenced. So the leader writes the [eviction epoch block](Bulletin) and then reads the journal,
+//! while the client writes its entry and then reads that block. At least one of them sees the
+//! other's write. No clock is involved.
 //!
 //! # Invariants
 //!
-//! * An entry is submitted after a flush that covers its run, and the data of all writes that were
-//!   answered before it was cut.
-//! * It counts after a second flush, and if the bulletin, read after the entry was written, is what
-//!   it was before.
-//! * A bulletin is gone by only if a server has recorded something that the mount asked for after
-//!   it had read that one: the journal's loan, or the transaction that a failure here calls for.
-//! * Nothing is tried again: that is the transaction's part.
-//!
-//! What this module deliberately doesn't know: what an entry holds.
+//! * An entry is submitted after a flush that covers its run and the data of all writes that were
+//!   acknowledged before it was cut.
+//! * An entry is durable after a second flush, provided that the eviction epoch block, read after
+//!   the entry was written, is unchanged.
+//! * A value of that block is trusted only after a server has committed a request that the client
+//!   made after reading it: the journal's loan, or the transaction that follows a failure here.
+//! * The writer never retries. After a failure the transaction makes the changes durable.
 
 use super::Counters;
 use super::stack::RUN_BLOCKS_MAX;
@@ -40,45 +38,46 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 use zerocopy::FromBytes;
 
 const TAG_FLUSH: Tag = Tag(0);
-/// The entry's write, and the bulletin's read.
+/// Tag of the entry's write, and of the eviction epoch block's read.
 const TAG_BLOCK: Tag = Tag(TAG_WRITES + RUN_BLOCKS_MAX as u64);
 
-/// It isn't known to be durable.
+/// The entry is not known to be durable.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Failed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The bulletin is read for the first time.
+    /// The eviction epoch block is being read for the first time.
     Starting,
     Idle,
-    /// There is an entry, for which nobody waits.
+    /// An entry is staged, but no sync has needed it yet.
     Kept,
-    /// Its run is written.
+    /// The entry's run is being written.
     Run,
-    /// That, and file data, are flushed.
+    /// The run and the file data are being flushed.
     Flush,
-    /// It is written itself.
+    /// The entry is being written.
     Entry,
-    /// The device is flushed, and the bulletin read beside that.
+    /// The entry is being flushed while the eviction epoch block is read.
     Seal,
 }
 
-/// See the module.
+/// The state machine that writes one entry at a time.
 pub(super) struct Writer<'m> {
     volume: Volume,
     phase: Phase,
-    /// Requests of this phase that were given out, and that have come back.
+    /// Requests of this phase that were submitted, and that have completed.
     asked: u32,
     ended: u32,
     has_failed: bool,
     pub(super) run: RunBlocks<'m>,
-    /// The entry, then the bulletin; none while the device has it.
+    /// Buffer for the entry, then for the eviction epoch block. `None` while in flight.
     block: Option<&'m mut Block>,
     blkno: BlockNo,
-    /// What is durable if all goes well.
+    /// The edits that are durable if this write succeeds.
     goal: Synced,
-    /// As it was read last. Only its bytes count: there may be none yet.
+    /// The eviction epoch block as last read. Compared as raw bytes, since it may never have been
+    /// written.
     bulletin: Option<Bulletin>,
     pub(super) counters: Counters,
 }
@@ -97,7 +96,7 @@ impl<'m> Writer<'m> {
             asked: 0,
             ended: 0,
             has_failed: false,
-            // One is needed to end a run.
+            // Finishing a run needs one extra block.
             run: RunBlocks::carve(arena, RUN_BLOCKS_MAX + 1)?,
             block: arena.one(Block::ZERO)?,
             blkno: BlockNo(0),
@@ -123,7 +122,7 @@ impl<'m> Writer<'m> {
         self.asked - self.ended
     }
 
-    /// Takes an entry that has so many edits, and whose new run is in `run`.
+    /// Stages an entry that covers `edits` edits. Its new run is in `run`.
     pub(super) fn keep_entry(
         &mut self,
         entry: &JournalEntry<'_>,
@@ -132,11 +131,11 @@ impl<'m> Writer<'m> {
         edits: u64,
     ) {
         assert_eq!(self.phase, Phase::Idle);
-        entry.seal(self.block.as_mut().expect("it is idle"), &self.volume, blkno, author);
+        entry.seal(self.block.as_mut().expect("no I/O in flight"), &self.volume, blkno, author);
         (self.phase, self.blkno, self.goal) = (Phase::Kept, blkno, Synced::whole(edits));
     }
 
-    /// Forgets an entry for which nobody has waited, if there is one.
+    /// Discards the staged entry, if any.
     pub(super) fn drop_entry(&mut self) {
         if self.has_entry() {
             self.run.clear();
@@ -190,7 +189,7 @@ impl<'m> Writer<'m> {
         Some(request)
     }
 
-    /// Takes note of a finished request. If the way ends with it: how.
+    /// Handles a completion. Returns the outcome if it ends the write.
     pub(super) fn handle_completion(
         &mut self,
         done: Completion<'m>,
@@ -207,7 +206,7 @@ impl<'m> Writer<'m> {
             Phase::Flush => (Phase::Entry, None),
             Phase::Entry => (Phase::Seal, None),
             Phase::Seal => (Phase::Idle, Some(Ok(self.goal))),
-            Phase::Idle | Phase::Kept => unreachable!("nothing was asked"),
+            Phase::Idle | Phase::Kept => unreachable!("no request was submitted"),
         };
         match outcome {
             Some(Ok(synced)) => self.counters.entries += u64::from(synced.all > 0),

@@ -1,6 +1,4 @@
-//! What a transaction names of what was lent: what its changes have used, and what they free.
-//!
-//! What this module deliberately doesn't know: what it was used for.
+//! The lists of used and freed extents that a transaction or a journal entry reports.
 
 use super::{Loans, extents, part};
 use crate::format::extent::Extent;
@@ -8,8 +6,8 @@ use crate::format::records::Pool;
 use crate::format::wire::message::{PoolPartRecord, PoolParts, USED_MAX};
 
 impl Loans<'_> {
-    /// Closes the lists of what the open transaction has used and freed, and copies them. There is
-    /// room for as many as a message can have. Returns how many of each there are.
+    /// Closes and copies the open transaction's lists of used and freed extents. The buffers have a
+    /// message's capacity. Returns the lengths of both lists.
     pub(in crate::client) fn cut(
         &mut self,
         used: &mut [PoolPartRecord],
@@ -23,8 +21,8 @@ impl Loans<'_> {
         (used_len, freed_len)
     }
 
-    /// Copies the same lists for an entry of the journal, and leaves them open. `room` is for as
-    /// many as a message can have.
+    /// Copies the same lists for a journal entry, and leaves them open. `room` has a message's
+    /// capacity.
     pub(in crate::client) fn log<'p>(
         &mut self,
         room: &'p mut [PoolPartRecord],
@@ -33,7 +31,7 @@ impl Loans<'_> {
         let (used_len, freed_len) = self.copy_named(used, freed);
         self.blocks.used.log();
         [&used[..used_len], &freed[..freed_len]]
-            .map(|parts| PoolParts::new(parts).expect("of our own making"))
+            .map(|parts| PoolParts::new(parts).expect("locally built extents are valid"))
     }
 
     fn copy_named(
@@ -48,8 +46,8 @@ impl Loans<'_> {
             extent.checked_end().is_some() && extent.is_inside(self.volume_blocks)
         };
         let all = self.blocks.freed.extents();
-        let told = all.iter().filter(inside).map(|extent| record(Pool::Data, extent));
-        (used_len, fill(freed, told))
+        let valid = all.iter().filter(inside).map(|extent| record(Pool::Data, extent));
+        (used_len, fill(freed, valid))
     }
 
     /// The transaction that was cut is durable.
@@ -63,10 +61,10 @@ impl Loans<'_> {
         }
     }
 
-    /// The transaction that was cut has failed: the next names what it did.
+    /// Reopens the lists of a failed transaction, so that the next one reports them.
     pub(in crate::client) fn restore(&mut self, used: &[PoolPartRecord], freed: &[PoolPartRecord]) {
         self.blocks.used.restore(extents(used, Pool::Data));
-        // Its closing entry may name any of these.
+        // Its closing entry may list any of these.
         if self.journal.is_some() {
             self.blocks.used.log();
         }

@@ -1,6 +1,4 @@
-//! Which of the lent blocks the runs of a transaction get.
-//!
-//! What this module deliberately doesn't know: what is in the runs.
+//! Allocation of lent blocks to the runs of a transaction.
 
 use super::Loans;
 use crate::client::budget::{DirtyBudget, Share};
@@ -15,17 +13,16 @@ use heapless::Vec;
 /// Blocks reserved for a run.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::client) struct Piece {
-    /// Where. At most a segment.
+    /// The extent, at most a segment long.
     pub(in crate::client) blocks: Extent,
-    /// How many of them are for the filter.
+    /// Number of filter blocks among them.
     pub(in crate::client) filter_blocks: usize,
-    /// The run's number.
+    /// The run's id.
     pub(in crate::client) id: RunId,
 }
 
 impl Loans<'_> {
-    /// How much of the dirty budget the runs of one transaction can hold with the blocks that are
-    /// here: all of it, or a part.
+    /// The part of the dirty budget that one transaction can write with the available run blocks.
     pub(in crate::client) fn fitting(&mut self) -> DirtyBudget {
         if self.fitting.1 != self.runs.changes() {
             self.fitting = (self.find_fitting(), self.runs.changes());
@@ -33,7 +30,7 @@ impl Loans<'_> {
         self.fitting.0
     }
 
-    /// Whether the runs of one transaction can hold this much with the blocks that are here.
+    /// Whether one transaction can write `dirty` with the available run blocks.
     pub(super) fn holds(&self, dirty: DirtyBudget) -> bool {
         fits(self.longest(), dirty.share())
     }
@@ -67,9 +64,8 @@ impl Loans<'_> {
         longest
     }
 
-    /// Reserves blocks and numbers for the runs of these items: as many pieces as a transaction can
-    /// name, in the order in which they are to be filled. None: there isn't enough, and more will
-    /// be asked for.
+    /// Reserves blocks and ids for the runs of these items, in fill order, up to a transaction's
+    /// number of runs. `None` if there are too few; more will then be requested.
     pub(in crate::client) fn reserve(&mut self, mut share: Share) -> Option<Vec<Piece, RUNS_MAX>> {
         let mut pieces = Vec::new();
         while share.bytes > 0 {
@@ -88,8 +84,8 @@ impl Loans<'_> {
         Some(pieces)
     }
 
-    /// A transaction can't begin with what is here. If more was lent since the last one couldn't,
-    /// that was in vain.
+    /// Records that a transaction lacks run blocks. Any loan since the last such failure was
+    /// futile.
     fn want_runs(&mut self) {
         self.runs_wanted = true;
         self.counters.stalls += 1;
@@ -101,7 +97,8 @@ impl Loans<'_> {
         }
     }
 
-    /// The shortest extent that takes all that is left or a whole segment, or else the longest.
+    /// Reserves from the shortest extent that holds the remaining items or a whole segment, or else
+    /// from the longest.
     fn reserve_piece(&mut self, share: &mut Share) -> Option<Piece> {
         let wanted = share.blocks().unwrap_or(SEGMENT_BLOCKS);
         let extents = self.runs.extents().iter();
@@ -111,13 +108,12 @@ impl Loans<'_> {
             fitting.or_else(|| extents.max_by_key(|extent| extent.len()))?.split(wanted);
         let filter_blocks = share.part(blocks.len())?;
         let (id, _) = self.ids.extents().first()?.split(1);
-        self.runs.remove(blocks).expect("it is part of one");
+        self.runs.remove(blocks).expect("the extent is in the pool");
         self.ids.remove(id).expect("it is the first");
         Some(Piece { blocks, filter_blocks, id: RunId(id.start().0) })
     }
 
-    /// Gives up what a piece has left when so many of its blocks are used, and its number if that
-    /// isn't.
+    /// Puts a reservation's unused blocks back into the pool, and its id if that is unused.
     pub(in crate::client) fn forfeit(&mut self, piece: &Piece, blocks_used: u32, id_used: bool) {
         let (_, rest) = piece.blocks.split(blocks_used.into());
         if self.runs.add(rest).is_err() {
@@ -129,8 +125,8 @@ impl Loans<'_> {
         }
     }
 
-    /// Takes back what runs of a failed transaction had. Their numbers are not used again: blocks
-    /// that bear them have been written.
+    /// Puts the blocks of a failed transaction's run back into the pool. Its id is not reused,
+    /// because blocks with that id have been written.
     pub(in crate::client) fn restore_run(&mut self, run: RunId, blocks: Extent) {
         let id = Extent::new(BlockNo(run.0), 1);
         match self.back.last_mut().filter(|last| last.pool == Pool::RunIds) {

@@ -1,4 +1,4 @@
-//! What a mount is told at its start.
+//! A mount's configuration and timeouts.
 
 use super::limits::LimitsError;
 use crate::arena::ArenaFull;
@@ -7,35 +7,33 @@ use crate::format::wire::greeting::Machine;
 use crate::{net, quorum};
 use core::time::Duration;
 
-/// How long a mount waits for things.
+/// The mount's timeouts and intervals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MountTiming {
-    /// What was read may be answered this long after the renewal was sent. Less than the time after
-    /// which a server evicts a mount it doesn't hear.
+    /// Duration of the lease, from when its renewal was sent. Shorter than the time after which the
+    /// leader evicts an unresponsive client.
     pub lease: Duration,
-    /// The lease is renewed this long after the last renewal was sent.
+    /// Interval between lease renewals.
     pub renew: Duration,
-    /// A change becomes durable at latest this long after it was made, if nothing asks for it
-    /// before and a server can be reached.
+    /// Maximum age of an uncommitted change, if a server is reachable.
     pub dirty_age: Duration,
-    /// Numbers of the volume are asked for again when they are older than this.
+    /// Maximum age of the cached statfs figures.
     pub statfs_age: Duration,
-    /// The pause after the first attempt to reach a server has failed. Doubles with each further
-    /// one.
+    /// Delay after the first failed attempt to reach a server. Doubles with each further failure.
     pub redial: Duration,
-    /// The longest pause.
+    /// Upper bound on that delay.
     pub redial_max: Duration,
-    /// What a server had no answer to is asked again after this; a read that failed, too.
+    /// Retry delay after a refused request or a failed read.
     pub retry: Duration,
-    /// How often the volume is searched for inodes that nobody uses and that have no name.
+    /// Interval between scans for unlinked inodes that no client uses.
     pub orphan_scan: Duration,
-    /// A mount that changes nothing lets its number pass this often, or a few times less, while
-    /// others change something, so that the feeds of changes get on.
+    /// Base interval between an idle client's empty transactions while other clients commit. They
+    /// let the change feeds advance.
     pub pass: Duration,
 }
 
 impl MountTiming {
-    /// For real devices.
+    /// The defaults for real devices.
     pub const NORMAL: MountTiming = MountTiming {
         lease: Duration::from_secs(10),
         renew: Duration::from_secs(2),
@@ -48,56 +46,56 @@ impl MountTiming {
         pass: Duration::from_secs(1),
     };
 
-    /// For a volume whose servers wait this long for a silent mount: a lease is a third of that, so
-    /// that a mount that is past it has time to say so, or to be killed, before others have its
-    /// locks.
+    /// The timing for a volume with this recovery window. The lease is a third of it, so that a
+    /// client whose lease has expired has time to report that, or to be killed, before its locks
+    /// are reassigned.
     #[must_use]
     pub fn of_recovery(recovery: Duration) -> MountTiming {
         MountTiming { lease: recovery / 3, renew: recovery / 15, ..MountTiming::NORMAL }
     }
 
-    /// Whether a lease is renewed in time.
+    /// Whether the intervals are consistent, and the lease is renewed in time.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let MountTiming { lease, renew, redial, redial_max, retry, orphan_scan, pass, .. } = *self;
-        // Two renewals that are lost must not end a lease.
+        // The lease must survive two lost renewals.
         renew.saturating_mul(3) <= lease
             && redial <= redial_max
             && [renew, redial, retry, orphan_scan, pass].iter().all(|time| !time.is_zero())
     }
 }
 
-/// What a mount is told at its start.
+/// A mount's configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct MountConfig {
-    /// The volume, verified.
+    /// The verified super block.
     pub volume: Super,
-    /// The election's constants: how often to look for a leader.
+    /// Election timing, which sets the poll interval for finding the leader.
     pub quorum: quorum::Timing,
-    /// Those of connections.
+    /// Connection timeouts.
     pub net: net::Timing,
-    /// Its own.
+    /// The mount's own timeouts.
     pub timing: MountTiming,
-    /// Random, new for each mount: tells the server that it is the same mount when it comes again.
+    /// Random and unique per mount. Identifies the client when it reconnects.
     pub nonce: [u8; 16],
-    /// Where it runs, by which servers know that it is gone when the machine has booted again.
+    /// The host's identity. Servers use it to fence the client once the host has rebooted.
     pub machine: Machine,
-    /// Random: what it greets servers with is made from this.
+    /// Random seed for the nonces in greetings.
     pub secret: [u8; 32],
-    /// Nothing is changed.
+    /// The mount is read-only.
     pub read_only: bool,
 }
 
-/// Why a mount can't be made.
+/// The reason why a mount cannot be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartError {
-    /// The memory is too small.
+    /// The arena is too small.
     Memory,
-    /// The limits don't hold.
+    /// The limits are invalid.
     Limits(LimitsError),
-    /// The constants don't fit together.
+    /// The timeouts are inconsistent.
     Timing,
-    /// The volume can't be written by this code.
+    /// This version can mount the volume only read-only.
     ReadOnly,
 }
 

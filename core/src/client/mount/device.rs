@@ -1,11 +1,10 @@
-//! What of a mount submits requests to the device, in which order, and who gets the completions.
+//! Block I/O dispatch: the priority of the mount's components, and the routing of their
+//! completions.
 //!
 //! # Invariants
 //!
-//! * A flush counts as done when those beside it have ended too. A device tells of a lost write
-//!   once, and to any of them.
-//!
-//! What this module deliberately doesn't know: what is read and written.
+//! * A flush succeeds only after all concurrent flushes have completed. A device reports a lost
+//!   write once, and to any one of them.
 
 use super::Mount;
 use super::link::device_check::Looks;
@@ -18,7 +17,7 @@ use crate::quorum::Watcher;
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 
-/// The first tag of the reader's block requests; then those of the others.
+/// The first tag of each component's block requests.
 const TAG_READER: u64 = 0;
 const TAG_TRANSACTION: u64 = TAG_READER + Reader::TAGS;
 const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
@@ -27,20 +26,20 @@ pub(super) const TAG_LOOKS: u64 = TAG_WATCHER + Watcher::TAGS;
 pub(super) const TAG_ZEROING: u64 = TAG_LOOKS + Looks::TAGS;
 const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
 
-/// Flushes at a time: of the transaction, the journal, and each compaction.
+/// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
 const FLUSHES_MAX: usize = 2 + AT_ONCE_MAX as usize;
 
-/// The flushes that are under way.
+/// Concurrent flushes.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
-    /// How many the device has.
+    /// Number of flushes in flight.
     in_flight: u32,
-    /// Those that have succeeded meanwhile.
+    /// Successful flushes that wait for the others to complete.
     done: Vec<Tag, FLUSHES_MAX>,
 }
 
 impl<'m> Mount<'m> {
-    /// Decides what is submitted, and which connections are made and closed.
+    /// Queues block requests and connection actions, in priority order.
     pub(super) fn step_actions(&mut self, now: Instant) -> More {
         while !self.actions.is_full() {
             let may = self.may_submit();
@@ -67,9 +66,9 @@ impl<'m> Mount<'m> {
             if let Action::Block(BlockRequest { op: BlockOp::Flush, .. }) = action {
                 self.flushes.in_flight += 1;
             }
-            assert!(self.actions.push_back(action).is_ok(), "room was looked for");
+            assert!(self.actions.push_back(action).is_ok(), "the queue is not full");
         }
-        // The driver takes these first.
+        // The queue is full: the driver must drain it first.
         More::Yes
     }
 
@@ -79,7 +78,7 @@ impl<'m> Mount<'m> {
         }
         self.flushes.in_flight -= 1;
         if done.result.is_ok() {
-            self.flushes.done.push(done.tag).expect("each waits for its own");
+            self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
             self.counters.flushes_failed += 1;
             self.transactions.doubt();
@@ -111,7 +110,7 @@ impl<'m> Mount<'m> {
     }
 }
 
-/// A component's request, under its own range of tags.
+/// Moves a component's request into its range of tags.
 fn tagged(request: BlockRequest<'_>, base: u64) -> BlockRequest<'_> {
     BlockRequest { tag: Tag(base + request.tag.0), op: request.op }
 }

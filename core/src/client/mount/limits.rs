@@ -1,4 +1,4 @@
-//! How much a mount may hold, and why that is enough.
+//! A mount's capacities, and the conditions under which they guarantee progress.
 
 use crate::client::budget::DirtyBudget;
 use crate::client::compact::{CompactLimits, CompactLimitsError};
@@ -15,23 +15,23 @@ use core::time::Duration;
 
 /// Sizes of a mount's pools.
 ///
-/// What they take is what [`Mount::carve`](super::Mount::carve) says of a measuring arena.
+/// To get their memory use, call [`Mount::carve`](super::Mount::carve) with a measuring arena.
 #[derive(Debug, Clone, Copy)]
 pub struct MountLimits {
-    /// Requests at a time, parked ones included. One is kept for writing pages; users share the
-    /// others by a [`Quota`](crate::quota::Quota).
+    /// Concurrent requests, including parked ones. One is reserved for page write-back; users share
+    /// the others by a [`Quota`](crate::quota::Quota).
     pub requests: u32,
     /// Operations that run or use the device at a time.
     pub active: u32,
-    /// Inodes without names that are deleted at a time.
+    /// Concurrent deletions of orphans.
     pub deletions: u32,
-    /// Blocks in which zeros are written at a time.
+    /// Concurrent partial-block zeroings.
     pub zeroings: u32,
     /// The item cache.
     pub items: items::Limits,
     /// The lock client.
     pub locks: lock::client::Limits,
-    /// What programs lock by flock(2) and fcntl(2).
+    /// File locks: flock(2) and fcntl(2).
     pub file_locks: file_locks::client::Limits,
     /// Inodes and handles in use.
     pub fs: fs::Limits,
@@ -39,40 +39,41 @@ pub struct MountLimits {
     pub reader: ReaderLimits,
     /// Blocks for file data that are borrowed at a time.
     pub data_blocks: u32,
-    /// Blocks of the journal on a large volume; 0: there is none.
+    /// Blocks of the journal on a large volume; 0 disables it.
     pub journal_blocks: u16,
-    /// Lock groups of inode numbers: one for each directory that things are made in.
+    /// Lock groups of inode numbers: one for each directory in which files are created.
     pub ino_groups: u32,
-    /// Of those, how many nobody uses yet after a request.
+    /// Target number of unused groups after a loan request.
     pub ino_spare: u32,
-    /// What is merged for the server.
+    /// Remote compaction.
     pub compaction: CompactLimits,
     /// The connection to the server.
     pub session: ClientSessionLimits,
 }
 
-/// Why limits can't work.
+/// An invalid mount limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// There is no slot for a request, a deletion, or a block to write zeros in.
+    /// There are too few slots for requests, deletions or zeroings.
     Slots,
-    /// The item cache could come to a halt.
+    /// The item cache's limits are invalid.
     Items(items::LimitsError),
     /// The largest change doesn't fit into the item cache.
     Change,
-    /// So could the locks.
+    /// The lock client's limits are invalid.
     Locks(lock::client::LimitsError),
-    /// There are fewer operations, or locks for one of them, than are needed.
+    /// The lock client allows too few operations, or too few locks per operation.
     Holds,
-    /// No inode or handle could be used.
+    /// There are too few inodes or handles.
     Fs,
-    /// The reader could come to a halt.
+    /// The reader's limits are invalid.
     Reader(ReaderLimitsError),
-    /// Nothing could be borrowed, or no directory be made.
+    /// The loan limits are invalid.
     Loans,
-    /// What is merged for the server could come to a halt.
+    /// The compaction limits are invalid.
     Compaction(CompactLimitsError),
-    /// The connection's buffers don't hold every record, or nothing could be asked or answered.
+    /// The connection's buffers cannot hold every record, or the session allows no requests or
+    /// answers.
     Link,
 }
 
@@ -108,7 +109,7 @@ impl MountLimits {
         )
     };
 
-    /// For tests: little of everything.
+    /// Small pools, for tests.
     #[must_use]
     pub const fn small() -> MountLimits {
         let items = items::Limits {
@@ -136,7 +137,7 @@ impl MountLimits {
         let deletions = 2;
         let ops = requests + deletions + 1;
         let holds = ops * fs::HOLDS_MAX as u32;
-        // As many as the active operations and the deletions can hold, and one more can.
+        // As many idle locks as the active operations, the deletions and one more can hold.
         let working = if active < requests { active } else { requests };
         let idle = (working + deletions + 1) * fs::HOLDS_MAX as u32;
         let locks = lock::client::Limits {
@@ -176,7 +177,7 @@ impl MountLimits {
         }
     }
 
-    /// Checks what must hold.
+    /// Checks that the limits guarantee progress.
     pub fn validate(&self) -> Result<(), LimitsError> {
         if self.requests < 2 || [self.active, self.deletions, self.zeroings].contains(&0) {
             return Err(LimitsError::Slots);
@@ -186,13 +187,13 @@ impl MountLimits {
             return Err(LimitsError::Change);
         }
         self.locks.validate().map_err(LimitsError::Locks)?;
-        // One operation beside those in slots is for what is forgotten.
+        // Forget requests use one operation id beyond the slots.
         let ops = self.requests.saturating_add(self.deletions).saturating_add(1);
         if self.locks.ops < ops || self.locks.holds_per_op < fs::HOLDS_MAX as u32 {
             return Err(LimitsError::Holds);
         }
-        // Each operation works on up to six inodes, beside those that are open. What the kernel
-        // only knows makes room.
+        // Each operation works on up to six inodes, beside the open ones. Inodes that only the
+        // kernel references can be evicted.
         if self.fs.inodes < ops.saturating_mul(6) || self.fs.handles == 0 {
             return Err(LimitsError::Fs);
         }
@@ -206,13 +207,13 @@ impl MountLimits {
         Ok(())
     }
 
-    /// What a transaction may hold: the whole dirty budget.
+    /// The dirty budget, all of which fits one transaction.
     pub(super) fn dirty(&self) -> DirtyBudget {
         let items::Limits { dirty_items, dirty_chunks, .. } = self.items;
         DirtyBudget { dirty_items, dirty_chunks }
     }
 
-    /// Blocks of the journal on this volume: a 256th of it at the most, but for the smallest.
+    /// Journal size on this volume: at most 1/256 of it, but at least the minimum size.
     pub(super) fn journal(&self, volume: &Super) -> u16 {
         if self.journal_blocks == 0 || !volume.has_journals() {
             return 0;
@@ -221,7 +222,7 @@ impl MountLimits {
         self.journal_blocks.min(part).max(JOURNAL_BLOCKS_MIN)
     }
 
-    /// Who reads only, writes nothing for others either.
+    /// The compaction limits. A read-only mount runs no compactions.
     pub(super) fn compact(&self, read_only: bool) -> CompactLimits {
         let CompactLimits { at_once, frames } = self.compaction;
         CompactLimits { at_once: if read_only { 0 } else { at_once }, frames }
@@ -242,7 +243,7 @@ mod tests {
     use super::MountLimits;
 
     #[test]
-    fn the_limits_that_are_offered_hold() {
+    fn predefined_limits_are_valid() {
         assert_eq!(MountLimits::DEFAULT.validate(), Ok(()));
         assert_eq!(MountLimits::small().validate(), Ok(()));
     }

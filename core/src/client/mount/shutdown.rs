@@ -1,40 +1,36 @@
-//! How a mount ends: it leaves in good order, or gives up; and its farewell in either case.
+//! Shutdown: a clean unmount, an eviction or a permanent refusal, each followed by a farewell.
 //!
 //! ```text
-//!   Joining, Mounted --leave--> Leaving -- all durable ---------------> farewell --> Left
-//!        |                         |
-//!        +-------------------------+-- the server gave it up --> Evicted -- still --> farewell
-//!        |                         |
-//!        +-------------------------+-- it is refused for good -> Refused -- still --> farewell
+//! Joining, Mounted --leave--> Leaving -- all durable ----------------> farewell --> Left
+//!      |                         |
+//!      +-------------------------+-- evicted -----> Evicted -- drained --> farewell
+//!      |                         |
+//!      +-------------------------+-- refused -----> Refused -- drained --> farewell
 //! ```
 //!
-//! # When the device is not the server's
+//! # A leader on another device
 //!
-//! A mount that finds a server of its volume that leads on another device, and none on its own, has
-//! a copy, or the original of one. It ends before any server has recorded it.
+//! If the volume has a leader on another device and none on the client's, one device is a copy of
+//! the other. The mount fails before any server has recorded it.
 //!
-//! # When the server refuses for good
+//! # Permanent refusals
 //!
 //! [`Invalid`](ErrorCode::Invalid) and [`Stale`](ErrorCode::Stale), and for a transaction
-//! [`TooMany`](ErrorCode::TooMany), say that server and mount don't agree about what is lent or
-//! which transaction is open. One of the two is wrong, and no repeat makes it right. A mount that
-//! went on would take changes that are never durable, and keep locks that it can't give back, so
-//! that other mounts would wait for ever. So after a few tries it gives up, as if it were evicted:
-//! what was not durable is lost, every request fails, and it says so. Whoever unmounts it and
-//! mounts again has a mount that the servers know.
+//! [`TooMany`](ErrorCode::TooMany), mean that server and client disagree about the loans or the
+//! open transaction. No retry corrects that. A client that continued would accept changes that
+//! never become durable, and keep locks that it cannot release, blocking other clients for ever. So
+//! after a few tries it fails as if it were evicted: changes that are not durable are lost, every
+//! request fails, and it reports the reason. A new mount starts from state that the servers know.
 //!
 //! # Invariants
 //!
-//! * A farewell is said when the mount is *still*: nothing of it is under way to the device or with
-//!   the platform, and nothing will be. So it is the proof that what was lent is free, also for one
-//!   that was evicted.
-//! * A farewell is over when it is answered, or when a voter's block proves that the mount's record
-//!   is gone. It may have been the last one, so that the servers have stopped, and the answer lost.
-//!   Without either the mount waits: a server that comes later answers.
-//! * Who has given up says farewell by itself. That changes nothing for its users: requests fail
-//!   until its owner ends it.
-//!
-//! What this module deliberately doesn't know: what its owner tells people.
+//! * The farewell is sent only when the mount is *drained*: it has no I/O in flight on the device
+//!   or in the platform, and will start none. So the farewell proves that its loans are free, even
+//!   after an eviction.
+//! * The farewell is complete when it is answered, or when a quorum block proves that the client's
+//!   record is gone: after the last client's farewell the servers may have shut down, and the
+//!   answer may be lost. Otherwise the client waits for a later server to answer.
+//! * A failed mount sends its farewell by itself. Its requests keep failing until it is unmounted.
 
 use super::{Life, Mount};
 use crate::format::Term;
@@ -44,38 +40,38 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{Endpoint, Instant};
 
-/// Why a mount has given up by itself.
+/// The reason why a mount has failed without being evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// The server refuses what it says, again and again, for this reason.
+    /// The server has repeatedly refused its requests with this error.
     Disagreement(ErrorCode),
-    /// The server that listens here leads the volume on another device.
+    /// The server at this address leads the volume on another device.
     OtherDevice(Endpoint),
-    /// The device holds something else by now.
+    /// The device no longer holds the volume.
     VolumeGone,
-    /// The voter of this slot uses a volume that was to be [frozen](super::Frozen).
+    /// The server in this slot uses the volume of a [snapshot mount](super::Frozen).
     InUse(Slot),
 }
 
-/// Refusals of one kind in a row after which the mount gives up.
+/// Consecutive refusals of one kind of request after which the mount fails.
 const REFUSALS_MAX: u8 = 4;
 
-/// The ending.
+/// State of the shutdown.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
-    /// Transactions, and loans, that were refused one after the other.
+    /// Consecutive refusals of transactions, and of loans.
     transactions: u8,
     loans: u8,
-    /// Why it has given up, if it was for refusals.
+    /// The reason for a failure other than eviction.
     pub(super) refusal: Option<Refusal>,
-    /// Nothing more is asked, so that the farewell can be said.
-    pub(super) parting: bool,
-    /// The session of the time before an eviction is forgotten.
-    forgot: bool,
+    /// No more requests are sent, so that the farewell can be.
+    pub(super) quiescing: bool,
+    /// The session's messages from before the eviction have been discarded.
+    is_session_reset: bool,
     farewell_sent: bool,
-    /// The farewell is not said again before this time.
+    /// The farewell is not sent before this time.
     farewell_at: Instant,
-    /// It was answered, or need not be.
+    /// The farewell was answered, or needs no answer.
     pub(super) parted: bool,
 }
 
@@ -90,7 +86,7 @@ impl Mount<'_> {
         self.ending.loans = 0;
     }
 
-    /// A transaction was refused.
+    /// Counts a refused transaction.
     pub(super) fn note_transaction_refused(&mut self, now: Instant, error: ErrorCode) {
         if disagrees(error) || error == ErrorCode::TooMany {
             self.ending.transactions += 1;
@@ -98,7 +94,7 @@ impl Mount<'_> {
         }
     }
 
-    /// A loan was refused. That there are too many extents passes when some are used.
+    /// Counts a refused loan. `TooMany` is transient here: it ends when some extents are used.
     pub(super) fn note_loan_refused(&mut self, now: Instant, error: ErrorCode) {
         if disagrees(error) {
             self.ending.loans += 1;
@@ -113,7 +109,7 @@ impl Mount<'_> {
         }
     }
 
-    /// Ends one that waits for its first server, if its device is not the server's.
+    /// Fails a joining mount if its device is not the leader's.
     pub(super) fn judge_device(&mut self, now: Instant) {
         if let (Life::Joining, Some(at)) = (self.life, self.way.stranger()) {
             self.refuse(now, Refusal::OtherDevice(at));
@@ -125,7 +121,7 @@ impl Mount<'_> {
         self.give_up(now, Life::Refused);
     }
 
-    /// The server has given the mount up: what it had is others' now.
+    /// Handles an eviction: the client's locks have been reassigned.
     pub(super) fn on_evicted(&mut self, now: Instant) {
         if self.life != Life::Evicted {
             self.give_up(now, Life::Evicted);
@@ -138,14 +134,14 @@ impl Mount<'_> {
             self.counters.items_lost += u64::from(self.items.usage().dirty_items);
         }
         self.life = life;
-        self.ending.parting = true;
+        self.ending.quiescing = true;
         self.loans.close();
         self.orphans.abandon();
         self.file_locks.lose();
         self.fail_all(now);
     }
 
-    /// The farewell was answered, or need not be.
+    /// Completes the shutdown: the farewell was answered, or needs no answer.
     pub(super) fn on_parted(&mut self) {
         match self.life {
             Life::Joining | Life::Mounted | Life::Leaving => self.life = Life::Left,
@@ -161,7 +157,7 @@ impl Mount<'_> {
         self.ending.farewell_at = later;
     }
 
-    /// Goes on ending.
+    /// Advances the shutdown.
     pub(super) fn step_ending(&mut self, now: Instant) {
         match self.life {
             Life::Joining | Life::Mounted | Life::Left => {}
@@ -170,10 +166,10 @@ impl Mount<'_> {
             Life::Evicted | Life::Refused if self.is_forgotten() => self.on_parted(),
             Life::Refused => self.say_farewell(now),
             Life::Evicted => {
-                if self.ending.forgot || !self.way.session.is_idle() {
+                if self.ending.is_session_reset || !self.way.session.is_idle() {
                     return self.say_farewell(now);
                 }
-                self.ending.forgot = true;
+                self.ending.is_session_reset = true;
                 self.ending.farewell_sent = false;
                 self.way.session.forget_messages();
                 self.say_farewell(now);
@@ -182,11 +178,11 @@ impl Mount<'_> {
         }
     }
 
-    /// When all is durable and nothing at work, the farewell is said, as soon as everything asked
-    /// before has been answered.
+    /// Once everything is durable and drained, sends the farewell after all earlier requests have
+    /// been answered.
     fn step_leaving(&mut self, now: Instant) {
         if self.way.session.client().is_none() && !self.way.session.is_up() {
-            // No server has ever heard of it, or one that has will notice by itself.
+            // No server has admitted the client. One that has recorded it will time it out.
             self.life = Life::Left;
             return self.way.end();
         }
@@ -194,7 +190,7 @@ impl Mount<'_> {
         let durable = is_idle && self.items.usage().dirty_items == 0;
         if self.is_still() && self.orphans.is_empty() && durable {
             self.loans.close();
-            self.ending.parting = true;
+            self.ending.quiescing = true;
             if self.is_forgotten() {
                 return self.on_parted();
             }
@@ -203,7 +199,7 @@ impl Mount<'_> {
     }
 
     fn say_farewell(&mut self, now: Instant) {
-        // It gives back all locks, so nobody may believe any more what he was told under them.
+        // The farewell releases all locks, so the kernel's TTLs under them must have expired.
         if !is_active(Mutant::DeathToldAtOnce) {
             self.ending.farewell_at = self.ending.farewell_at.max(self.locks.believed_until());
         }
@@ -213,14 +209,14 @@ impl Mount<'_> {
         }
     }
 
-    /// Whether no server has anything of it any more. Either none has ever welcomed it, and one
-    /// that has heard of it will notice by itself. Or a leader that has welcomed it, or a later
-    /// one, has stopped in good order and left no client recorded. So its farewell was carried out,
-    /// or somebody has proved that it is gone: it waits for no answer, and perhaps nobody is left
-    /// to give one. What an earlier leader left says nothing: this mount was recorded after that.
+    /// Whether the farewell needs no answer. Either no server has admitted the client, and one that
+    /// has recorded it will time it out. Or the leader that admitted it, or a later one, has shut
+    /// down cleanly with no client recorded. Then the farewell was executed or the client was
+    /// fenced, and no server may be left to answer. An earlier leader's block proves nothing, since
+    /// the client was recorded after it.
     fn is_forgotten(&self) -> bool {
-        let welcomed = self.way.session.term();
-        let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { welcomed };
+        let admitted = self.way.session.term();
+        let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { admitted };
         self.way.session.client().is_none() || self.way.watcher.is_vacated(since)
     }
 
@@ -235,13 +231,13 @@ impl Mount<'_> {
             && self.is_quiet()
     }
 
-    /// When the farewell is said again.
+    /// When the farewell is due.
     pub(super) fn ending_timeout(&self) -> Option<Instant> {
-        let Ending { parting, farewell_sent, parted, farewell_at, .. } = self.ending;
-        (parting && !farewell_sent && !parted && farewell_at > Instant(0)).then_some(farewell_at)
+        let Ending { quiescing, farewell_sent, parted, farewell_at, .. } = self.ending;
+        (quiescing && !farewell_sent && !parted && farewell_at > Instant(0)).then_some(farewell_at)
     }
 
-    /// Whether nothing of it is under way to the device or with the platform.
+    /// Whether the mount has no operation in progress and no I/O in flight.
     pub(super) fn is_still(&self) -> bool {
         self.slots.used() == 0
             && (!self.behind || is_active(Mutant::GivenBackUnwritten))
@@ -252,7 +248,7 @@ impl Mount<'_> {
     }
 }
 
-/// Whether a refusal says that server and mount don't agree.
+/// Whether a refusal means that server and client disagree.
 fn disagrees(error: ErrorCode) -> bool {
     matches!(error, ErrorCode::Invalid | ErrorCode::Stale)
 }

@@ -1,27 +1,23 @@
-//! A frozen volume: one that nobody changes, such as a copy from a snapshot. It is mounted without
-//! a server, to be read.
+//! Snapshot mounts: read-only access, without a server, to a volume that no node changes, such as a
+//! device snapshot.
 //!
 //! ```text
-//!              for a lease no voter is seen to write           one is
-//!   Joining -------------------------------------------> Mounted ------> Refused
-//!      |                                                                    ^
-//!      +------------------------------- one is -----------------------------+
+//!            no server writes for a lease period          a server writes
+//! Joining -------------------------------------------> Mounted ------> Refused
+//!    |                                                                    ^
+//!    +--------------------------- a server writes ------------------------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * It connects to nobody, whatever the volume says of its servers, and all that it submits are
-//!   reads.
-//! * Every lock is granted when it is asked for, and none is taken back: there is nobody to share
-//!   it with.
-//! * As long as it is mounted, the voters' blocks are read. Servers write theirs before they change
-//!   anything else, so who uses the volume after all is noticed about when that begins.
-//! * There is no newer root than the one it was given. What can't be read under that is broken.
+//! * The mount makes no connection, whatever servers the volume lists, and submits only reads.
+//! * Every lock is granted on request and never revoked, since there is no other client.
+//! * The quorum blocks are polled while it is mounted. A server writes its block before it changes
+//!   anything else, so any use of the volume is detected about when it begins.
+//! * The initial root is the newest. Anything that cannot be read under it is corrupt.
 //!
-//! What mounts had made durable is in that root, or in their journals, whose runs are read as if
-//! they had been replayed. What they had open or had been lent is of no matter to who only reads.
-//!
-//! What this module deliberately doesn't know: how it came to be that nobody uses the volume.
+//! Durable changes are in that root or in the clients' journals, whose runs are read as if they had
+//! been replayed. Open transactions and loans do not matter to a reader.
 
 use super::shutdown::Refusal;
 use super::{Life, Mount};
@@ -37,15 +33,15 @@ use crate::store::reserves::data_floor;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How long it is looked at most before it counts as frozen. A leader with a lease of up to four
-/// times as long is seen to write in that time; another is noticed later.
+/// Upper bound on the observation period before the mount starts. A leader whose lease is up to
+/// four times as long writes within it; any other is detected later.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// What locks are granted in: any term will do.
+/// The term of the local grants; any would do.
 const TERM: Term = Term::new(1, 0);
-/// It lasts as long as the mount.
+/// The lease never expires.
 const LEASE_END: Instant = Instant(u64::MAX);
 
-/// What there is to know of a frozen volume.
+/// The state of a volume that a snapshot mount needs in place of a server.
 #[derive(Debug, Clone, Copy)]
 pub struct Frozen<'m> {
     logged: &'m [ManifestEntry],
@@ -54,10 +50,10 @@ pub struct Frozen<'m> {
 }
 
 impl<'m> Frozen<'m> {
-    /// What the newest root of a volume of so many blocks says. Of the transactions that were open,
-    /// `open` is the first number that one might still have used, and `lent` are the blocks for
-    /// file data that mounts had and didn't use. `logged` are the runs of the entries that are
-    /// [unreplayed](crate::format::journal::unreplayed), oldest first.
+    /// Builds it from the newest root of a volume of `blocks` blocks. `open` is the lowest sequence
+    /// number of the transactions that were open, and `lent` the number of data blocks that were
+    /// lent but unused. `logged` holds the runs of the
+    /// [unreplayed](crate::format::journal::unreplayed) journal entries, oldest first.
     #[must_use]
     pub fn new(
         root: &Root,
@@ -92,7 +88,7 @@ impl<'m> Frozen<'m> {
     }
 }
 
-/// What stands in for a server.
+/// The local substitute for a server.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stand {
     root: ManifestRoot,
@@ -101,12 +97,11 @@ pub(super) struct Stand {
 }
 
 impl<'m> Mount<'m> {
-    /// Mounts a frozen volume, without a server. To be called on a read-only mount, before anything
-    /// else is.
+    /// Makes this a snapshot mount. Must be the first call on a read-only mount.
     ///
-    /// Says whether there can be such a volume.
+    /// Returns false if the volume's state is invalid.
     pub fn freeze(&mut self, now: Instant, frozen: &Frozen<'m>) -> bool {
-        assert!(self.config.read_only, "what is frozen is only read");
+        assert!(self.config.read_only, "a snapshot mount is read-only");
         let RootNow { root, seq_stable, seq_open } = frozen.root;
         if self.note_root(&root).is_err() || self.locks.handle_greeting(TERM, false).is_err() {
             return false;
@@ -126,9 +121,9 @@ impl<'m> Mount<'m> {
         true
     }
 
-    /// Sees to what a server would do.
+    /// Does the server's work locally.
     pub(super) fn step_frozen(&mut self, now: Instant) -> More {
-        let Some(mut stand) = self.frozen.filter(|_| !self.has_ended()) else { return More::No };
+        let Some(mut server) = self.frozen.filter(|_| !self.has_ended()) else { return More::No };
         let is_written = |slot: &Slot| self.way.watcher.is_written(*slot);
         if let Some(slot) = Slot::ALL.into_iter().find(is_written)
             && !is_active(Mutant::FrozenWithoutLook)
@@ -144,18 +139,18 @@ impl<'m> Mount<'m> {
         }
         let mut more = More::No;
         while let Some(message) = self.locks.poll_message(now) {
-            // What is given back, nobody waits for.
+            // Releases need no handling.
             let ToServer::Request { name, mode } = message else { continue };
-            stand.grants += 1;
-            let grant = ToClient::Grant { name, generation: stand.grants, mode };
+            server.grants += 1;
+            let grant = ToClient::Grant { name, generation: server.grants, mode };
             let taken = self.locks.handle_message(now, TERM, &grant);
-            assert!(taken.is_ok(), "it was just asked for");
+            assert!(taken.is_ok(), "the grant matches the request");
             more = More::Yes;
         }
-        self.frozen = Some(stand);
+        self.frozen = Some(server);
         if core::mem::take(&mut self.root_wanted) {
-            let known = self.reader.answer_root(&stand.root);
-            assert!(known.is_ok(), "it was taken before");
+            let known = self.reader.answer_root(&server.root);
+            assert!(known.is_ok(), "the root was accepted at the start");
             more = More::Yes;
         }
         if self.wants_feed() {

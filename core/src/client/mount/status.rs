@@ -1,4 +1,4 @@
-//! What a mount tells of itself: where it is in its life, what it has done, what it has.
+//! A mount's status: its state, its counters and its resource usage.
 
 use super::ops::slots::Stage;
 use super::shutdown::Refusal;
@@ -11,71 +11,72 @@ use crate::format::{ClientId, CommitNo, Seq};
 use crate::lock::client::View;
 use outrider_hal::Instant;
 
-/// Where a mount is in its life.
+/// The externally visible state of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MountState {
-    /// No server has welcomed it yet. Requests are taken, and wait.
+    /// No server has admitted it yet. Requests are accepted, and wait.
     Joining,
-    /// It works.
+    /// It serves requests.
     Mounted,
-    /// The lease is over, because no server was reached. Requests are taken, and wait.
+    /// The lease has expired because no server was reachable. Requests are accepted, and wait.
     Suspended,
-    /// It makes everything durable and gives back what it has. No request is taken.
+    /// It is unmounting: committing its changes and returning its resources. No request is
+    /// accepted.
     Leaving,
     /// It has left the volume.
     Left,
-    /// The server has given it up. What was not durable is lost, every request fails.
+    /// The leader has evicted it. Changes that were not durable are lost, and every request fails.
     Evicted,
-    /// It has given up by itself, for this [reason](Mount::refusal). What was not durable is lost,
+    /// It has failed for this [reason](Mount::refusal). Changes that were not durable are lost, and
     /// every request fails.
     Refused,
 }
 
-/// What a mount has done since it started, for status and tests.
+/// Statistics since the mount started, for status and tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Requests answered.
     pub requests: u64,
-    /// Runs of operations; what is above `requests` are repeats after a wait.
+    /// Operation attempts. The excess over `requests` is retries after a wait.
     pub runs: u64,
-    /// Times a server has welcomed it.
+    /// Times a server has admitted the client.
     pub greetings: u64,
     /// Connections ended because a server broke the protocol.
     pub violations: u64,
-    /// Messages about locks sent.
+    /// Cluster lock messages sent.
     pub lock_messages: u64,
-    /// Messages about what programs lock, sent.
+    /// File lock messages sent.
     pub file_lock_messages: u64,
     /// Transactions sent.
     pub transactions: u64,
     /// Loan requests sent.
     pub loans: u64,
-    /// Roots asked for: renewals of the lease are that.
+    /// Root requests sent, which include lease renewals.
     pub roots: u64,
-    /// Times the volume's numbers were asked for.
+    /// Statfs requests sent.
     pub statfs: u64,
-    /// Questions whether inodes are still in use, sent.
+    /// Orphan queries sent.
     pub orphan_questions: u64,
-    /// Inodes deleted because nobody used them any more.
+    /// Orphans deleted.
     pub deleted: u64,
     /// Transactions made durable.
     pub transactions_durable: u64,
-    /// Locks given back, or lowered.
+    /// Locks released or downgraded.
     pub revokes: u64,
     /// Keys that could not be read.
     pub reads_failed: u64,
     /// Flushes of the device that failed, each of which may have lost data of any file.
     pub flushes_failed: u64,
-    /// Items that were dirty when the mount was evicted, or had to give up.
+    /// Items that were dirty when the mount was evicted or refused.
     pub items_lost: u64,
-    /// What was merged for the server.
+    /// Remote compaction statistics.
     pub compaction: compact::Counters,
-    /// What was written into the journal.
+    /// Journal statistics.
     pub journal: journal::Counters,
 }
 
 impl Mount<'_> {
-    /// Where it is in its life, as of the last step.
+    /// The state as of the last step.
     #[must_use]
     pub fn state(&self) -> MountState {
         match self.life {
@@ -89,32 +90,32 @@ impl Mount<'_> {
         }
     }
 
-    /// Why it is [`MountState::Refused`].
+    /// The reason for [`MountState::Refused`].
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         self.ending.refusal
     }
 
-    /// Why the last server that answered has not let it in, while none has welcomed it since.
+    /// The error from the last server that refused the client, if none has admitted it since.
     #[must_use]
     pub fn turned_away(&self) -> Option<ErrorCode> {
         self.way.turned_away()
     }
 
-    /// Whether a server has heard its farewell: nothing is kept for it there any more, and nothing
-    /// of it is under way.
+    /// Whether the farewell is complete: the servers keep nothing for the client, and it has no I/O
+    /// in flight.
     #[must_use]
     pub fn has_parted(&self) -> bool {
         self.ending.parted
     }
 
-    /// When the lease is over, while it may act: submit, and answer what it has read.
+    /// When the lease expires; `None` unless the mount may submit I/O and return read results.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
         self.may_submit().then_some(self.lease_until)
     }
 
-    /// Whether no transfer of it is under way, by itself or by the platform.
+    /// Whether neither the mount nor the platform has a transfer in flight.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
@@ -122,7 +123,7 @@ impl Mount<'_> {
         !transfers && !self.behind && self.slots.oldest(|stage| *stage == Stage::Moving).is_none()
     }
 
-    /// What it has done.
+    /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters {
@@ -132,43 +133,43 @@ impl Mount<'_> {
         }
     }
 
-    /// What it was told at its start.
+    /// The mount's configuration.
     #[must_use]
     pub fn config(&self) -> &MountConfig {
         &self.config
     }
 
-    /// Its number among the clients, once a server has given it one.
+    /// The client id, once a server has assigned one.
     #[must_use]
     pub fn client(&self) -> Option<ClientId> {
         self.way.session.client()
     }
 
-    /// Requests at work.
+    /// Number of operations in progress.
     #[must_use]
     pub fn requests(&self) -> usize {
         self.slots.used()
     }
 
-    /// The newest root heard of.
+    /// The newest known root.
     #[must_use]
     pub fn root(&self) -> CommitNo {
         self.root
     }
 
-    /// No change that is still to become durable, of any mount, bears this number, or an earlier
-    /// one, as far as it has heard.
+    /// The latest known stable sequence number: no uncommitted change of any client is at or below
+    /// it.
     #[must_use]
     pub fn stable(&self) -> Seq {
         self.feed.stable()
     }
 
-    /// The locks it has, or waits for.
+    /// The cluster locks that it holds or waits for.
     pub fn locks(&self) -> impl Iterator<Item = View> + '_ {
         self.locks.views()
     }
 
-    /// The locks of files that programs of this host hold.
+    /// The file locks that this host's programs hold.
     pub fn file_locks(&self) -> impl Iterator<Item = &FileLock> {
         self.file_locks.held()
     }
@@ -185,18 +186,18 @@ impl Mount<'_> {
         self.fs.handles_open()
     }
 
-    /// Lets the item cache forget things although there is room, from now on.
+    /// Enables fault injection: the item cache evicts items even when it is not full.
     pub fn inject(&mut self, chaos: Chaos) {
         self.items.inject(chaos);
     }
 
-    /// What the item cache has been asked, and how it went.
+    /// Item cache statistics.
     #[must_use]
     pub fn item_counters(&self) -> items::Counters {
         self.items.counters()
     }
 
-    /// What is cached, and how much of it is dirty.
+    /// The item cache's total and dirty usage.
     #[must_use]
     pub fn usage(&self) -> items::Usage {
         self.items.usage()

@@ -1,4 +1,4 @@
-//! The end of a mount, against a server that a test plays: it greets and refuses as told.
+//! Mount lifecycle tests against a scripted server, which admits and refuses on demand.
 
 extern crate std;
 
@@ -45,7 +45,7 @@ const CLIENT: ClientId = ClientId(7);
 /// The term of the server.
 const TERM: Term = Term::new(5, 0);
 const STEP: Duration = Duration::from_millis(20);
-/// The server, as its block has it.
+/// The server, as its quorum block describes it.
 pub(super) const LEADER: quorum::Leader = quorum::Leader {
     term: TERM,
     endpoint: Endpoint { addr: Ipv6Addr::LOCALHOST, port: 7000 },
@@ -53,26 +53,26 @@ pub(super) const LEADER: quorum::Leader = quorum::Leader {
     incarnation: Incarnation([1; 16]),
 };
 
-/// What the server does.
+/// The scripted server's behaviour.
 #[derive(Debug, Clone, Copy, Default)]
-struct Manners {
+struct Script {
     transactions: Option<ErrorCode>,
     loans: Option<ErrorCode>,
     farewells: Option<ErrorCode>,
-    /// It lets nobody in.
+    /// It refuses all greetings with this error.
     greetings: Option<ErrorCode>,
-    /// It has given the client up.
+    /// It has evicted the client.
     evicted: bool,
     /// It doesn't write to the mount's device.
     silent: bool,
-    /// Something else stands there.
+    /// The device holds something else.
     replaced: bool,
-    /// It is gone, and this is what it has left.
+    /// It has exited, and left this quorum block.
     gone: bool,
     ballot: Option<Ballot>,
     /// It grants locks, when the test says so.
     grants: bool,
-    /// It takes no messages for now.
+    /// It handles no messages for now.
     busy: bool,
 }
 
@@ -80,7 +80,7 @@ struct Rig {
     volume: Super,
     mount: Mount<'static>,
     sessions: ServerSessions<'static>,
-    manners: Manners,
+    script: Script,
     now: Instant,
     streams: u64,
     stream: Option<StreamId>,
@@ -89,14 +89,14 @@ struct Rig {
     loans: u32,
     farewells: u32,
     asked: Vec<(LockName, Mode)>,
-    /// What it takes to be held, and of which generation.
+    /// The locks that it has granted, with their generations.
     held: Vec<(LockName, u64)>,
     generation: u64,
-    /// Times the mount wanted to connect to somebody.
+    /// Number of connection attempts by the mount.
     connects: u32,
-    /// What the platform was told, once it has looked.
+    /// The answers that the platform has polled, and whether it polls.
     answers: Vec<(RequestId, Result<(), OpError>)>,
-    looks: bool,
+    polls_answers: bool,
 }
 
 impl Rig {
@@ -129,7 +129,7 @@ impl Rig {
         };
         let carve = |arena: &mut Arena<'static>| {
             let cluster = Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key));
-            // It knows no file locks.
+            // The server does not support file locks.
             let cluster = Cluster { features: FEATURE_ONE_DEVICE | FEATURE_CARDS, ..cluster };
             let sessions = ServerSessionsConfig { cluster, timing: Timing::DEFAULT };
             let sessions = ServerSessions::carve(arena, sessions_limits, sessions).unwrap();
@@ -143,7 +143,7 @@ impl Rig {
             volume,
             mount,
             sessions,
-            manners: Manners::default(),
+            script: Script::default(),
             now: Instant(1),
             streams: 0,
             stream: None,
@@ -156,7 +156,7 @@ impl Rig {
             generation: 0,
             connects: 0,
             answers: Vec::new(),
-            looks: true,
+            polls_answers: true,
         }
     }
 
@@ -183,7 +183,7 @@ impl Rig {
                     self.sessions.closed(stream);
                     self.stream = None;
                 }
-                // Nobody is where it knocks.
+                // Reachability probes find no server.
                 Action::Connect { attempt, .. } => {
                     self.connects += 1;
                     self.mount.handle(self.now, Event::ConnectFailed { attempt });
@@ -191,10 +191,10 @@ impl Rig {
                 action => panic!("{action:?}"),
             }
         }
-        while self.looks
+        while self.polls_answers
             && let Some((id, answer)) = self.mount.poll_answer()
         {
-            let Answer::Done { result, .. } = answer else { panic!("nothing is moved") };
+            let Answer::Done { result, .. } = answer else { panic!("unexpected transfer") };
             self.answers.push((id, result.map(drop)));
         }
         self.connect();
@@ -211,7 +211,7 @@ impl Rig {
                 ServerSessionsEvent::Greeted(stream, greeting) => {
                     self.on_greeted(stream, &greeting);
                 }
-                ServerSessionsEvent::Up(session) if self.manners.grants => {
+                ServerSessionsEvent::Up(session) if self.script.grants => {
                     let what = ServerRequest::Recover(KeyBytes::ZERO);
                     self.sessions.request(session, &what).unwrap();
                 }
@@ -220,7 +220,7 @@ impl Rig {
                 | ServerSessionsEvent::Down(..) => {}
             }
         }
-        while !self.manners.busy
+        while !self.script.busy
             && let Some(session) = self.sessions.find(CLIENT)
             && self.sessions.head(session).is_some()
         {
@@ -230,9 +230,9 @@ impl Rig {
 
     /// Reads the head, the super block, or a quorum block.
     fn read(&mut self, at: BlockNo, block: &mut Block) {
-        // Where it listens it doesn't say.
+        // The block has no address.
         let leads = Ballot { state: State::Elected, ..stopped(TERM, false) };
-        let ballot = self.manners.ballot.or((!self.manners.silent).then_some(leads));
+        let ballot = self.script.ballot.or((!self.script.silent).then_some(leads));
         if at < SUPER_BLKNO {
             *block = Block::ZERO;
         } else if at == SUPER_BLKNO {
@@ -241,15 +241,15 @@ impl Rig {
             let seq = if ballot.state == State::Elected { self.now.0 >> 20 } else { ballot.seq };
             Ballot { seq, ..ballot }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
         }
-        if self.manners.replaced {
+        if self.script.replaced {
             *block = Block([0x5a; 4096]);
         }
     }
 
-    /// Where servers are is not asked here.
+    /// Connects directly, bypassing leader discovery.
     fn connect(&mut self) {
         let stream = StreamId(self.streams + 1);
-        let is_there = !self.manners.gone && !self.manners.silent;
+        let is_there = !self.script.gone && !self.script.silent;
         if is_there && self.mount.way.greet(self.now, stream) {
             self.streams += 1;
             self.stream = Some(stream);
@@ -274,10 +274,10 @@ impl Rig {
 
     fn on_greeted(&mut self, stream: StreamId, greeting: &Greeting) {
         self.greetings.push(*greeting);
-        if self.manners.evicted && !greeting.farewell {
+        if self.script.evicted && !greeting.farewell {
             return self.sessions.refuse(self.now, stream, ErrorCode::Evicted);
         }
-        if let Some(error) = self.manners.greetings {
+        if let Some(error) = self.script.greetings {
             return self.sessions.refuse(self.now, stream, error);
         }
         self.sessions.admit(self.now, stream, CLIENT).unwrap();
@@ -301,17 +301,17 @@ impl Rig {
             Some(Incoming::Request(ClientRequest::Loan(request))) => {
                 assert_eq!(request.purpose, LoanPurpose::Unstated, "the server lacks the feature");
                 self.loans += 1;
-                Outcome::Failed(self.manners.loans.unwrap_or(ErrorCode::NoSpace), None)
+                Outcome::Failed(self.script.loans.unwrap_or(ErrorCode::NoSpace), None)
             }
             Some(Incoming::Request(ClientRequest::Transaction(request))) => {
                 self.transactions += 1;
                 let (number, seq_next, seq_stable) = (request.number, Seq(9), Seq(0));
                 let done = TransactionDone { number, seq_next, seq_stable, root };
-                refused(self.manners.transactions, ServerAnswer::Transaction(done))
+                refused(self.script.transactions, ServerAnswer::Transaction(done))
             }
             Some(Incoming::Request(ClientRequest::Farewell)) => {
                 self.farewells += 1;
-                refused(self.manners.farewells, ServerAnswer::Farewell)
+                refused(self.script.farewells, ServerAnswer::Farewell)
             }
             Some(Incoming::Request(ClientRequest::CompactReady(_))) => {
                 Outcome::Done(ServerAnswer::CompactReady)
@@ -335,7 +335,7 @@ impl Rig {
         self.sessions.answer(session, ticket, &answer).unwrap();
     }
 
-    /// Grants all that was asked for.
+    /// Grants all requested locks.
     fn grant(&mut self) {
         for (name, mode) in core::mem::take(&mut self.asked) {
             self.generation += 1;
@@ -344,7 +344,7 @@ impl Rig {
         }
     }
 
-    /// Revokes all that it takes to be held.
+    /// Revokes all granted locks.
     fn revoke(&mut self) {
         for (name, generation) in self.held.clone() {
             self.tell(&ToClient::Revoke { name, generation, to: Mode::Null }, None);
@@ -357,7 +357,7 @@ impl Rig {
         self.sessions.request(session, &ServerRequest::LockTell(tell)).unwrap();
     }
 
-    /// Asks for something that waits for a lock of its own.
+    /// Submits a request that waits for a lock of its own.
     fn ask(&mut self, id: u64) -> bool {
         self.submit(id, Op::Getattr { ino: Ino(id << 10) })
     }
@@ -382,7 +382,7 @@ impl Rig {
         rig
     }
 
-    /// So many items are dirty, and there are blocks for their runs.
+    /// Dirties `count` items, and lends blocks for their runs.
     fn dirty(&mut self, count: u64) {
         let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
         let lent = [lend(Pool::Runs, 1000, 512), lend(Pool::RunIds, 9, 64)];
@@ -396,13 +396,13 @@ impl Rig {
         }
     }
 
-    /// Somebody waits for a transaction, though nothing is dirty.
+    /// Triggers a transaction although nothing is dirty.
     fn want_durable(&mut self) {
         self.mount.due.for_lock = true;
     }
 
     fn evict(&mut self) {
-        self.manners.evicted = true;
+        self.script.evicted = true;
         let session = self.sessions.find(CLIENT).unwrap();
         self.sessions.dismiss(session);
     }
@@ -413,27 +413,27 @@ fn root() -> ManifestRoot {
     ManifestRoot { commit: CommitNo(1), ..ManifestRoot::default() }
 }
 
-/// What makes room to send comes behind what the server has sent before: here revokes of locks that
-/// the mount has just given back.
+/// The answers that free send capacity are queued after the server's earlier messages: here,
+/// revokes of locks that the client has just released.
 #[test]
-fn messages_are_taken_while_there_is_no_room_to_send() {
+fn messages_are_handled_while_the_session_is_full() {
     let mut limits = MountLimits::small();
     limits.locks.idle = 1;
     limits.session.session.asks_max = 2;
     let mut rig = Rig::with(&limits);
-    rig.manners.grants = true;
+    rig.script.grants = true;
     rig.run(Duration::from_secs(1));
     assert!((1..=4).all(|id| rig.ask(id)));
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.asked.len(), 4);
-    rig.manners.busy = true;
+    rig.script.busy = true;
     rig.grant();
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.answers.len(), 4);
-    assert!(rig.mount.way.session.can_request(Kind::LockAsk).is_err(), "there is no room");
+    assert!(rig.mount.way.session.can_request(Kind::LockAsk).is_err(), "the session is full");
     rig.revoke();
     rig.run(Duration::from_secs(1));
-    rig.manners.busy = false;
+    rig.script.busy = false;
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.held, []);
     assert!(rig.ask(5));
@@ -444,21 +444,21 @@ fn messages_are_taken_while_there_is_no_room_to_send() {
 }
 
 #[test]
-fn a_mount_that_no_server_lets_in_knows_why() {
+fn refused_greeting_is_reported() {
     let mut rig = Rig::new();
-    rig.manners.greetings = Some(ErrorCode::TooMany);
+    rig.script.greetings = Some(ErrorCode::TooMany);
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.mount.state(), MountState::Joining);
     assert_eq!(rig.mount.turned_away(), Some(ErrorCode::TooMany));
-    rig.manners.greetings = None;
+    rig.script.greetings = None;
     rig.run(Duration::from_secs(3));
     assert_eq!((rig.mount.state(), rig.mount.turned_away()), (MountState::Mounted, None));
 }
 
-/// How long a mount works that is served, and how it stands then, if its device is like this.
+/// How long a mount with a responsive server keeps working on such a device, and its final state.
 fn works_on(silent: bool, replaced: bool) -> (Duration, MountState) {
     let mut rig = Rig::mounted();
-    (rig.manners.silent, rig.manners.replaced) = (silent, replaced);
+    (rig.script.silent, rig.script.replaced) = (silent, replaced);
     let since = rig.now;
     while rig.mount.lease_end().is_some() && rig.now.since(since) < Duration::from_secs(60) {
         rig.run(STEP);
@@ -469,7 +469,7 @@ fn works_on(silent: bool, replaced: bool) -> (Duration, MountState) {
 }
 
 #[test]
-fn a_mount_whose_device_is_not_the_leaders_any_more_writes_no_longer_than_a_lease() {
+fn writes_to_foreign_device_stop_within_a_lease() {
     let lease = MountTiming::NORMAL.lease;
     assert_eq!(works_on(false, false), (Duration::from_secs(60), MountState::Mounted));
     let (worked, state) = works_on(true, false);
@@ -479,19 +479,19 @@ fn a_mount_whose_device_is_not_the_leaders_any_more_writes_no_longer_than_a_leas
 }
 
 #[test]
-fn a_mount_that_does_not_look_would_write_into_what_has_replaced_the_volume() {
+fn missing_device_check_caught() {
     activate(Some(Mutant::MountWithoutLook));
     let (worked, _) = works_on(false, true);
     activate(None);
     assert_eq!(worked, Duration::from_secs(60));
 }
 
-/// A mount of a copy that somebody listened on when it was taken.
-fn frozen() -> Rig {
+/// A snapshot mount of a copy that was taken while a leader was listening.
+fn snapshot_rig() -> Rig {
     let mut rig = Rig::of(&MountLimits::small(), true);
     let listened = Ballot { state: State::Listening, ..stopped(TERM, false) };
-    rig.manners.ballot = Some(Ballot { endpoint: Some(LEADER.endpoint), ..listened });
-    rig.manners.silent = true;
+    rig.script.ballot = Some(Ballot { endpoint: Some(LEADER.endpoint), ..listened });
+    rig.script.silent = true;
     let root = RootBlock::empty();
     let mut block = Block::ZERO;
     let at = Root::seal(&root, &rig.volume.volume(), CommitNo(1), &mut block);
@@ -501,10 +501,10 @@ fn frozen() -> Rig {
 }
 
 #[test]
-fn a_frozen_volume_is_read_without_a_server_until_somebody_uses_it() {
-    let mut rig = frozen();
+fn snapshot_mount_works_until_a_server_starts() {
+    let mut rig = snapshot_rig();
     rig.run(Duration::from_secs(1));
-    assert_eq!(rig.mount.state(), MountState::Joining, "whoever leads may still write");
+    assert_eq!(rig.mount.state(), MountState::Joining, "a leader may still write");
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.mount.state(), MountState::Mounted);
     for id in 1..100 {
@@ -517,7 +517,7 @@ fn a_frozen_volume_is_read_without_a_server_until_somebody_uses_it() {
     assert_eq!(rig.answers.pop(), Some((RequestId(100), Ok(()))));
     assert_eq!((rig.mount.state(), rig.connects), (MountState::Mounted, 0));
     // A server starts.
-    (rig.manners.silent, rig.manners.ballot) = (false, None);
+    (rig.script.silent, rig.script.ballot) = (false, None);
     rig.run(Duration::from_secs(2));
     assert_eq!(rig.mount.refusal(), Some(Refusal::InUse(Slot::ALL[0])));
     assert!(!rig.ask(101) && rig.mount.has_parted());
@@ -525,9 +525,9 @@ fn a_frozen_volume_is_read_without_a_server_until_somebody_uses_it() {
 }
 
 #[test]
-fn a_frozen_volume_that_is_used_from_the_start_is_never_read() {
-    let mut rig = frozen();
-    (rig.manners.silent, rig.manners.ballot) = (false, None);
+fn snapshot_mount_of_live_volume_is_refused() {
+    let mut rig = snapshot_rig();
+    (rig.script.silent, rig.script.ballot) = (false, None);
     assert!(rig.ask(1));
     rig.run(Duration::from_secs(2));
     assert_eq!(rig.mount.refusal(), Some(Refusal::InUse(Slot::ALL[0])));
@@ -535,17 +535,17 @@ fn a_frozen_volume_that_is_used_from_the_start_is_never_read() {
 }
 
 #[test]
-fn a_frozen_volume_that_is_replaced_is_gone() {
-    let mut rig = frozen();
+fn snapshot_mount_detects_replaced_volume() {
+    let mut rig = snapshot_rig();
     rig.run(Duration::from_secs(2));
-    rig.manners.replaced = true;
+    rig.script.replaced = true;
     rig.run(Duration::from_secs(4));
     assert_eq!(rig.mount.refusal(), Some(Refusal::VolumeGone));
 }
 
 #[test]
-fn a_mount_of_a_frozen_volume_leaves_at_once() {
-    let mut rig = frozen();
+fn snapshot_mount_unmounts_at_once() {
+    let mut rig = snapshot_rig();
     rig.run(Duration::from_secs(2));
     assert!(rig.ask(1));
     rig.run(Duration::from_secs(1));
@@ -554,11 +554,11 @@ fn a_mount_of_a_frozen_volume_leaves_at_once() {
     assert_eq!((rig.mount.state(), rig.connects), (MountState::Left, 0));
 }
 
-/// umount(8) asks for them before it unmounts.
+/// umount(8) calls statfs(2) before it unmounts.
 #[test]
-fn the_volumes_numbers_are_told_when_there_is_no_server_any_more() {
+fn statfs_is_answered_without_a_server() {
     let mut rig = Rig::mounted();
-    rig.manners.gone = true;
+    rig.script.gone = true;
     rig.mount.way.session.disconnect();
     assert!(rig.submit(2, Op::Statfs));
     rig.run(STEP);
@@ -571,23 +571,23 @@ fn the_volumes_numbers_are_told_when_there_is_no_server_any_more() {
 }
 
 #[test]
-fn a_mount_that_is_refused_for_good_gives_up_and_says_so() {
+fn permanently_refused_transactions_fail_the_mount() {
     for error in [ErrorCode::Invalid, ErrorCode::Stale, ErrorCode::TooMany] {
         let mut rig = Rig::mounted();
         let before = rig.transactions;
-        rig.manners.transactions = Some(error);
+        rig.script.transactions = Some(error);
         for _ in 0..20 {
             rig.want_durable();
             rig.run(Duration::from_secs(1));
         }
-        assert_eq!(rig.transactions - before, 4, "it has tried a few times");
+        assert_eq!(rig.transactions - before, 4, "bounded retries");
         assert_eq!(
             (rig.mount.state(), rig.mount.refusal()),
             (MountState::Refused, Some(Refusal::Disagreement(error)))
         );
-        assert_eq!(rig.answers, [(RequestId(1), Err(OpError::Io))], "who waited was told");
-        assert!(!rig.ask(2), "and nothing more is taken");
-        // What it was lent is not kept for it, and it looks for no server any more.
+        assert_eq!(rig.answers, [(RequestId(1), Err(OpError::Io))], "the waiter failed");
+        assert!(!rig.ask(2), "new requests are rejected");
+        // The farewell has returned its loans, and it does not reconnect.
         assert!(rig.mount.has_parted());
         assert_eq!((rig.farewells, rig.greetings.len()), (1, 1));
         rig.mount.leave(rig.now);
@@ -597,12 +597,12 @@ fn a_mount_that_is_refused_for_good_gives_up_and_says_so() {
 }
 
 #[test]
-fn trouble_that_passes_is_waited_for() {
+fn transient_refusals_are_retried() {
     for error in [ErrorCode::Busy, ErrorCode::Io, ErrorCode::NoSpace] {
         let mut rig = Rig::mounted();
-        rig.manners.transactions = Some(error);
-        rig.manners.loans = Some(error);
-        // An answer may be on its way.
+        rig.script.transactions = Some(error);
+        rig.script.loans = Some(error);
+        // An answer may be in flight.
         rig.run(STEP * 5);
         let before = rig.mount.counters().transactions_durable;
         for _ in 0..20 {
@@ -614,7 +614,7 @@ fn trouble_that_passes_is_waited_for() {
             (rig.mount.state(), rig.mount.counters().transactions_durable),
             (MountState::Mounted, before)
         );
-        rig.manners = Manners::default();
+        rig.script = Script::default();
         rig.want_durable();
         rig.run(Duration::from_secs(1));
         assert!(rig.mount.counters().transactions_durable > before);
@@ -622,9 +622,9 @@ fn trouble_that_passes_is_waited_for() {
 }
 
 #[test]
-fn a_transaction_that_fails_is_followed_by_a_pause() {
+fn failed_transaction_is_retried_after_a_delay() {
     let mut rig = Rig::mounted();
-    rig.manners.transactions = Some(ErrorCode::NoSpace);
+    rig.script.transactions = Some(ErrorCode::NoSpace);
     // Enough to make a transaction due at any time.
     rig.dirty(900);
     let before = rig.transactions;
@@ -633,9 +633,9 @@ fn a_transaction_that_fails_is_followed_by_a_pause() {
     assert!((5..=10).contains(&tried), "{tried} times");
 }
 
-/// What is durable is dirty until it has been gone through, which takes some steps.
+/// Committed items stay dirty until they are cleaned, which takes several steps.
 #[test]
-fn who_waits_for_the_dirty_budget_needs_no_second_transaction() {
+fn dirty_budget_waiter_needs_no_second_transaction() {
     let mut rig = Rig::mounted();
     rig.dirty(900);
     let before = rig.mount.counters().transactions_durable;
@@ -652,12 +652,12 @@ fn who_waits_for_the_dirty_budget_needs_no_second_transaction() {
 }
 
 #[test]
-fn refusals_with_a_success_between_them_are_forgotten() {
+fn success_resets_the_refusal_count() {
     let mut rig = Rig::mounted();
     for round in 0..20 {
-        rig.manners.transactions = (round % 3 > 0).then_some(ErrorCode::Invalid);
+        rig.script.transactions = (round % 3 > 0).then_some(ErrorCode::Invalid);
         rig.want_durable();
-        // Not as long as a pause and a half: one try in each round.
+        // Shorter than one and a half retry delays: one attempt per round.
         rig.run(Duration::from_millis(700));
     }
     assert_eq!(rig.mount.state(), MountState::Mounted);
@@ -684,38 +684,38 @@ fn loan_purpose_is_not_resent_to_a_server_without_the_feature() {
 }
 
 #[test]
-fn a_mount_whose_loans_are_refused_for_good_gives_up_too() {
+fn permanently_refused_loans_fail_the_mount() {
     let mut rig = Rig::mounted();
-    rig.manners.loans = Some(ErrorCode::TooMany);
+    rig.script.loans = Some(ErrorCode::TooMany);
     rig.run(Duration::from_secs(20));
-    assert_eq!(rig.mount.state(), MountState::Mounted, "that passes when some are used");
-    rig.manners.loans = Some(ErrorCode::Invalid);
+    assert_eq!(rig.mount.state(), MountState::Mounted, "TooMany is transient for loans");
+    rig.script.loans = Some(ErrorCode::Invalid);
     rig.run(Duration::from_secs(20));
     assert_eq!(rig.mount.refusal(), Some(Refusal::Disagreement(ErrorCode::Invalid)));
     assert!(rig.mount.has_parted());
 }
 
 #[test]
-fn who_is_evicted_says_farewell_when_nothing_of_it_is_under_way() {
+fn evicted_client_sends_farewell_once_drained() {
     let mut rig = Rig::mounted();
-    rig.looks = false;
+    rig.polls_answers = false;
     rig.evict();
     rig.run(Duration::from_secs(10));
     assert_eq!(rig.mount.state(), MountState::Evicted);
-    assert_eq!(rig.farewells, 0, "the platform has something of it still");
+    assert_eq!(rig.farewells, 0, "an answer has not been polled");
     let greeted = rig.greetings.len();
-    rig.looks = true;
+    rig.polls_answers = true;
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.answers, [(RequestId(1), Err(OpError::Io))]);
     let [farewell] = rig.greetings[greeted..] else { panic!("{:?}", rig.greetings) };
     assert!(farewell.farewell && farewell.client == Some(CLIENT));
     assert!(rig.mount.has_parted() && rig.farewells == 1);
-    assert_eq!(rig.mount.state(), MountState::Evicted, "for its users nothing has changed");
+    assert_eq!(rig.mount.state(), MountState::Evicted, "the state is unchanged");
     rig.run(Duration::from_secs(60));
-    assert_eq!(rig.greetings.len(), greeted + 1, "and it asks for nothing more");
+    assert_eq!(rig.greetings.len(), greeted + 1, "no further greeting");
 }
 
-/// What the voter of slot 0 shows that has stopped, and held this term last.
+/// The quorum block of slot 0 after a clean shutdown, whose last term was `held`.
 fn stopped(held: Term, vacant: bool) -> Ballot {
     Ballot {
         slot: Slot::ALL[0],
@@ -737,20 +737,21 @@ fn stopped(held: Term, vacant: bool) -> Ballot {
     }
 }
 
-/// A mount whose server is gone for ever, and has left this, says farewell: whether it waits.
+/// Whether a mount keeps waiting for its farewell's answer after the server has exited and left
+/// this quorum block.
 fn waits(life: MountState, held: Term, vacant: bool) -> bool {
     let mut rig = Rig::new();
     rig.run(Duration::from_secs(1));
-    rig.manners.farewells = Some(ErrorCode::Busy);
+    rig.script.farewells = Some(ErrorCode::Busy);
     if life == MountState::Evicted {
         rig.evict();
     } else if life == MountState::Refused {
-        rig.manners.transactions = Some(ErrorCode::Invalid);
+        rig.script.transactions = Some(ErrorCode::Invalid);
     } else {
         rig.mount.leave(rig.now);
     }
     for _ in 0..10 {
-        // Only a mount that goes on working has anything to make durable.
+        // Only a mount that keeps working has anything to commit.
         if life == MountState::Refused {
             rig.want_durable();
         }
@@ -759,19 +760,19 @@ fn waits(life: MountState, held: Term, vacant: bool) -> bool {
     assert!(rig.farewells > 0);
     assert_eq!(rig.mount.state(), life);
     let ballot = Some(stopped(held, vacant));
-    rig.manners = Manners { gone: true, ballot, ..rig.manners };
+    rig.script = Script { gone: true, ballot, ..rig.script };
     rig.mount.way.session.disconnect();
     rig.run(Duration::from_secs(60));
     let ended = rig.mount.has_parted();
     let end = if life == MountState::Leaving && ended { MountState::Left } else { life };
     assert_eq!(rig.mount.state(), end);
-    // It looks for nobody any more.
+    // The search for a leader stops when the farewell is complete.
     assert_eq!(rig.mount.way.watcher.is_looking(), !ended);
     !ended
 }
 
 #[test]
-fn a_farewell_is_over_when_a_leader_since_the_welcome_has_left_nobody_recorded() {
+fn farewell_completes_when_later_leader_left_no_clients() {
     for life in [MountState::Leaving, MountState::Evicted, MountState::Refused] {
         for later in [TERM, Term::new(7, 0)] {
             assert!(!waits(life, later, true), "{life:?} {later:?}");
@@ -781,7 +782,7 @@ fn a_farewell_is_over_when_a_leader_since_the_welcome_has_left_nobody_recorded()
 }
 
 #[test]
-fn who_believes_an_earlier_vacancy_would_leave_its_record_behind() {
+fn trusting_an_earlier_vacancy_caught() {
     let earlier = Term::new(4, 0);
     assert!(waits(MountState::Leaving, earlier, true));
     activate(Some(Mutant::VacancyBeforeWelcome));
@@ -790,11 +791,11 @@ fn who_believes_an_earlier_vacancy_would_leave_its_record_behind() {
 }
 
 #[test]
-fn a_farewell_is_said_until_it_is_heard() {
+fn farewell_is_retried_until_acknowledged() {
     for evicted in [true, false] {
         let mut rig = Rig::mounted();
-        rig.manners.farewells = Some(ErrorCode::Busy);
-        rig.manners.transactions = Some(ErrorCode::Invalid);
+        rig.script.farewells = Some(ErrorCode::Busy);
+        rig.script.transactions = Some(ErrorCode::Invalid);
         if evicted {
             rig.evict();
         }
@@ -806,17 +807,17 @@ fn a_farewell_is_said_until_it_is_heard() {
         // Connections break meanwhile.
         rig.mount.way.session.disconnect();
         rig.run(Duration::from_secs(3));
-        rig.manners.farewells = None;
+        rig.script.farewells = None;
         rig.run(Duration::from_secs(3));
         assert!(rig.mount.has_parted());
     }
 }
 
 #[test]
-fn who_is_refused_and_then_evicted_parts_too() {
+fn refused_then_evicted_client_completes_farewell() {
     let mut rig = Rig::mounted();
-    rig.looks = false;
-    rig.manners.transactions = Some(ErrorCode::Stale);
+    rig.polls_answers = false;
+    rig.script.transactions = Some(ErrorCode::Stale);
     for _ in 0..4 {
         rig.want_durable();
         rig.run(Duration::from_secs(1));
@@ -825,17 +826,16 @@ fn who_is_refused_and_then_evicted_parts_too() {
     rig.evict();
     rig.run(Duration::from_secs(5));
     assert_eq!(rig.mount.state(), MountState::Evicted);
-    rig.looks = true;
+    rig.polls_answers = true;
     rig.run(Duration::from_secs(5));
     assert!(rig.mount.has_parted());
 }
 
-/// Inequality I8 of `docs/internals/proofs-leases.md`: a leader that did not notice its pause
-/// renews the lease of a mount for the last time when it has read the claims, which it does once
-/// per lease, and only while that mount has not given up the connection. By then no successor has
-/// evicted the mount.
+/// Inequality I8 of `docs/internals/proofs-leases.md`. A leader that is unaware of its pause renews
+/// a client's lease only until it next reads the claims, which it does once per lease, and only
+/// while the client keeps the connection. By then no successor has evicted the client.
 #[test]
-fn a_lease_that_a_stopped_leader_renews_is_over_before_its_successor_evicts_the_mount() {
+fn lease_from_paused_leader_expires_before_eviction() {
     let ms = |count: u32| Duration::from_millis(count.into());
     let (slow, fast) = (100 + quorum::DRIFT_PERCENT, 100 - quorum::DRIFT_PERCENT);
     for lease_ms in (LEASE_MS_MIN..=LEASE_MS_MAX).step_by(50) {
@@ -849,9 +849,8 @@ fn a_lease_that_a_stopped_leader_renews_is_over_before_its_successor_evicts_the_
     }
 }
 
-/// Whether a mount that is asked to leave, and for blocks, gives anything back while data are on
-/// their way to the device.
-fn gives_back_unwritten() -> (bool, bool) {
+/// Whether a recall, and an unmount, return blocks while write-behind data is in flight.
+fn returns_unwritten_blocks() -> (bool, bool) {
     let mut rig = Rig::new();
     rig.run(Duration::from_secs(1));
     let lent = [PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 64 })];
@@ -863,7 +862,7 @@ fn gives_back_unwritten() -> (bool, bool) {
     let before = returned(&rig) > 0;
     rig.mount.note_behind(false);
     rig.run(Duration::from_secs(5));
-    assert!(returned(&rig) >= 64, "they go back then");
+    assert!(returned(&rig) >= 64, "blocks are returned after the write");
     rig.mount.note_behind(true);
     rig.mount.leave(rig.now);
     rig.run(Duration::from_secs(5));
@@ -875,21 +874,21 @@ fn gives_back_unwritten() -> (bool, bool) {
 }
 
 #[test]
-fn nothing_goes_back_while_data_are_written_to_it() {
-    assert_eq!(gives_back_unwritten(), (false, false));
+fn blocks_are_not_returned_during_write_behind() {
+    assert_eq!(returns_unwritten_blocks(), (false, false));
     activate(Some(Mutant::GivenBackUnwritten));
-    assert_eq!(gives_back_unwritten(), (true, true));
+    assert_eq!(returns_unwritten_blocks(), (true, true));
     activate(None);
 }
 
-/// The kernel believes in something in a directory, and a process is about to take a name away
-/// there, for which the mount waits for more than reading. Another mount came first: whether the
-/// process is sent away, so that the kernel can forget.
-fn is_turned_back(pid: u32) -> bool {
+/// The kernel caches dentries of a directory. An unlink there waits for a write lock while another
+/// client's revoke arrives. Returns true if the unlink fails with ESTALE, so that the dentries can
+/// be invalidated.
+fn gets_estale_retry(pid: u32) -> bool {
     let mut limits = MountLimits::small();
     limits.locks.valid = Duration::from_secs(1);
     let mut rig = Rig::with(&limits);
-    rig.manners.grants = true;
+    rig.script.grants = true;
     rig.run(Duration::from_secs(1));
     assert!(rig.ask(1));
     rig.run(STEP);
@@ -909,26 +908,26 @@ fn is_turned_back(pid: u32) -> bool {
     let runs = rig.mount.counters().runs;
     assert!(rig.submit_from(pid, 3, Op::Getattr { ino: dir }));
     rig.run(STEP);
-    let stays_away = rig.mount.counters().runs == runs;
+    let is_delayed = rig.mount.counters().runs == runs;
     let recall = rig.mount.poll_recall().unwrap();
     rig.mount.forgotten(rig.now, &recall);
     rig.run(STEP);
-    assert!(rig.mount.counters().runs > runs, "its walk goes on after the recall");
-    stays_away && rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
+    assert!(rig.mount.counters().runs > runs, "the walk resumes after the invalidation");
+    is_delayed && rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
 }
 
 #[test]
 fn unidentified_thread_gets_no_estale_retry() {
-    assert!(!is_turned_back(0));
+    assert!(!gets_estale_retry(0));
 }
 
 #[test]
-fn who_is_in_the_way_of_a_recall_is_turned_back() {
-    assert!(is_turned_back(1));
+fn operation_blocking_an_invalidation_gets_estale() {
+    assert!(gets_estale_retry(1));
     for mutant in [Mutant::StaleNotAnswered, Mutant::RepeatedInRecall] {
         activate(Some(mutant));
-        let turned_back = is_turned_back(1);
+        let is_retried = gets_estale_retry(1);
         activate(None);
-        assert!(!turned_back, "{mutant:?}");
+        assert!(!is_retried, "{mutant:?}");
     }
 }

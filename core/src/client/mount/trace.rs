@@ -173,16 +173,20 @@ impl Mount<'_> {
     }
 
     #[inline]
-    pub(super) fn trace_invalidation_started(&mut self, recall: &Recall) {
-        let event = TraceEvent::InvalidationStarted { lock: recall.name, cache: cache(recall) };
+    pub(super) fn trace_invalidation_started(&mut self, invalidation: &Recall) {
+        let event =
+            TraceEvent::InvalidationStarted { lock: invalidation.name, cache: cache(invalidation) };
         self.emit(self.trace.tracer.now(), event);
     }
 
     #[inline]
-    pub(super) fn trace_invalidation_finished(&mut self, now: Instant, recall: &Recall) {
+    pub(super) fn trace_invalidation_finished(&mut self, now: Instant, invalidation: &Recall) {
         self.emit(
             now,
-            TraceEvent::InvalidationFinished { lock: recall.name, cache: cache(recall) },
+            TraceEvent::InvalidationFinished {
+                lock: invalidation.name,
+                cache: cache(invalidation),
+            },
         );
     }
 
@@ -229,8 +233,8 @@ impl Mount<'_> {
     }
 }
 
-fn cache(recall: &Recall) -> &'static str {
-    match (recall.pages, recall.names) {
+fn cache(invalidation: &Recall) -> &'static str {
+    match (invalidation.pages, invalidation.names) {
         (Some(_), _) => "pages",
         (None, true) => "dentries",
         (None, false) => "attributes",

@@ -1,5 +1,5 @@
-//! Transactions and loans of a mount against a server that keeps account: what is lent, what each
-//! transaction says of it, and which items the runs on the device have.
+//! Transactions and loans against a model server, which checks the loan accounts, each
+//! transaction's extent lists and the items in the runs on the device.
 
 extern crate std;
 
@@ -60,7 +60,7 @@ fn numbers(extent: &PoolPart) -> std::ops::Range<u64> {
     extent.start..extent.start + u64::from(extent.count)
 }
 
-/// The server: accounts of what is lent, and what it has recorded.
+/// The model server: loan accounts and committed state.
 #[derive(Default)]
 struct Server {
     accounts: [Account; 4],
@@ -90,7 +90,7 @@ impl Server {
         self.accounts[pool as usize - 1].extents().iter().map(Extent::len).sum()
     }
 
-    /// Lends up to so many blocks, in pieces of at most so many.
+    /// Lends up to `wanted` blocks, in extents of at most `piece` blocks.
     fn take(
         &mut self,
         pool: Pool,
@@ -105,10 +105,10 @@ impl Server {
             if wanted == 0 || full || free.len() <= FREE_MIN {
                 return;
             }
-            // Now from the front, now from the middle.
+            // Alternate between the front and the middle of the volume.
             let from = if turn % 2 == 0 { 0 } else { VOLUME_BLOCKS / 3 };
             let found = free.range(from..).next().or(free.first());
-            let start = *found.expect("there are more than are kept");
+            let start = *found.expect("more than FREE_MIN blocks are free");
             let most = wanted.min(piece).min((free.len() - FREE_MIN) as u32);
             let mut count = 0;
             while count < most && free.remove(&(start + u64::from(count))) {
@@ -120,7 +120,7 @@ impl Server {
         }
     }
 
-    /// Carries out a loan request, or repeats its answer.
+    /// Executes a loan request, or repeats its answer.
     fn lend(&mut self, loans: &Loans<'_>, piece: u32) -> Result<Answer, ErrorCode> {
         let request = loans.request().unwrap();
         if request.number == self.loan {
@@ -130,7 +130,7 @@ impl Server {
         let mut lent = Vec::new();
         for extent in request.returned.iter() {
             let blocks = Extent::new(BlockNo(extent.start), extent.count.into());
-            self.account(extent.pool).remove(blocks).expect("what is given back is lent");
+            self.account(extent.pool).remove(blocks).expect("returned extents were lent");
             if matches!(extent.pool, Pool::Data | Pool::Runs) {
                 self.release(numbers(&extent));
             }
@@ -164,7 +164,7 @@ impl Server {
         Ok((self.loan, lent))
     }
 
-    /// All runs are merged away, to somewhere else.
+    /// Compacts all runs away, which frees their blocks.
     fn merge(&mut self) {
         for run in core::mem::take(&mut self.runs) {
             self.release(run.extent().start().0..run.extent().end().0);
@@ -177,8 +177,8 @@ impl Server {
         free.extend(blocks);
     }
 
-    /// Carries out a transaction, if it was not before. It may say that an item is deleted which
-    /// doesn't exist here, if that was ever copied.
+    /// Commits a transaction, unless it is a duplicate. It may hold a tombstone for an item that
+    /// the server lacks, if an attempt ever copied that item.
     fn commit(
         &mut self,
         request: &Transaction<'_>,
@@ -196,14 +196,14 @@ impl Server {
             let inode = usize::from(extent.pool == Pool::Inodes);
             assert!(inode == 1 || extent.pool == Pool::Data);
             let blocks = Extent::new(BlockNo(extent.start), extent.count.into());
-            self.account(extent.pool).remove(blocks).expect("what is used is lent");
+            self.account(extent.pool).remove(blocks).expect("used extents were lent");
             used[inode].extend(numbers(&extent));
         }
         assert_eq!(used, [want.used.clone(), want.inos.clone()]);
         let mut all = Values::new();
         for run in request.runs() {
             run.check(VOLUME_BLOCKS).unwrap();
-            self.account(Pool::Runs).remove(run.extent()).expect("a run stands in what is lent");
+            self.account(Pool::Runs).remove(run.extent()).expect("a run lies in lent blocks");
             let id = Extent::new(BlockNo(run.run().0), 1);
             self.account(Pool::RunIds).remove(id).expect("its number is lent");
             read_run(run, disk, &mut all);
@@ -218,7 +218,7 @@ impl Server {
         let mut freed = BTreeSet::new();
         for extent in request.freed.iter() {
             for block in numbers(&extent) {
-                assert!(self.files.remove(&block), "only what a file had is freed");
+                assert!(self.files.remove(&block), "only file blocks are freed");
                 freed.insert(block);
             }
         }
@@ -278,7 +278,7 @@ fn read_run(run: &ManifestEntry, disk: &BTreeMap<u64, Block>, to: &mut Values) {
     assert_eq!(*run.range().unwrap().0.as_bytes(), *firsts[0].as_bytes());
 }
 
-/// What a transaction must say.
+/// The expected contents of a transaction.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Snapshot {
     items: Values,
@@ -292,25 +292,25 @@ struct World {
     loans: Loans<'static>,
     transactions: Transactions<'static>,
     server: Server,
-    /// What is on the medium, and what only the device's cache has.
+    /// Blocks on the medium, and blocks only in the device's write cache.
     disk: BTreeMap<u64, Block>,
     cached: BTreeMap<u64, Block>,
     /// All items, as tasks see them.
     model: BTreeMap<items::Key, Vec<u8>>,
-    /// What has changed since the last snapshot; what the snapshot has.
+    /// Changes since the last snapshot, and the changes in that snapshot.
     open: Snapshot,
     sent: Snapshot,
-    /// Blocks that files have.
+    /// Blocks allocated to files.
     files: BTreeSet<u64>,
-    /// Keys that were copied, once.
+    /// Keys that any attempt has copied.
     copied: BTreeSet<items::Key>,
-    /// Those of them that may exist at the server: their deletion has not become durable since.
+    /// Copied keys that may exist on the server: no deletion of them has been committed since.
     persistent: BTreeSet<items::Key>,
     last_done: Option<(u64, Seq)>,
-    /// The request has been carried out, and the answer is on its way.
+    /// The answer to an executed loan request, not yet delivered.
     loan_answer: Option<Result<Answer, ErrorCode>>,
     waits: u32,
-    /// No more is changed than fits what is lent, as in a mount.
+    /// The dirty budget is limited to the lent run blocks, as in a mount.
     narrows: bool,
 }
 
@@ -452,7 +452,7 @@ impl World {
         match self.transactions.begin(&mut self.items, &mut self.loans, root) {
             Ok(generation) => {
                 assert!(generation.is_some() || self.open.items.is_empty());
-                // What was never copied, and is deleted, leaves nothing to write.
+                // An item that is deleted before it was ever copied leaves nothing to write.
                 let none = self.open.items.is_empty() && self.copied.is_empty();
                 assert!(generation.is_none() || !none);
                 self.sent = core::mem::take(&mut self.open);
@@ -466,7 +466,7 @@ impl World {
     fn step(&mut self, budget: u32) {
         let copying = self.transactions.is_copying();
         let more = self.transactions.step(&mut self.items, &mut self.loans, budget);
-        // Changes go on when the last item is copied, be it noticed in this step or in the next.
+        // Changes resume once the last item is copied, whether this step or the next detects it.
         if copying && (more == More::No || self.items.peek_snapshot().is_none()) {
             self.copied.extend(self.sent.items.keys());
             self.persistent.extend(self.sent.items.keys());
@@ -474,7 +474,7 @@ impl World {
         self.note_failure(None);
     }
 
-    /// What a failed attempt had is the open transaction's, unless it has changed since.
+    /// Returns a failed attempt's changes to the open transaction, unless they were superseded.
     fn note_failure(&mut self, expected: Option<ErrorCode>) {
         let Some(failure) = self.transactions.poll_failure() else {
             assert!(expected.is_none());
@@ -492,7 +492,7 @@ impl World {
         self.open.freed.extend(sent.freed);
     }
 
-    /// The device carries out some requests, newest first or not.
+    /// Completes up to `count` block requests, in order or reversed.
     fn device(&mut self, count: u32, fails: u32) {
         let mut requests: Vec<_> =
             (0..count).map_while(|_| self.transactions.poll_request()).collect();
@@ -527,16 +527,16 @@ impl World {
     fn send(&mut self, refuse: Option<ErrorCode>, lose: bool) {
         let Some(transaction) = self.transactions.message() else { return };
         let known = self.server.transaction == transaction.number;
-        // What was carried out before is refused only by who fails to look that up.
+        // A committed transaction is refused only by a server that fails to look it up.
         let refuse = refuse.filter(|error| !known || !is_decided(*error));
-        // What only the device's cache has, is lost now.
+        // Blocks that are only in the write cache are lost now.
         if refuse.is_none() {
             self.server.commit(&transaction, &self.disk, &self.sent, &self.copied);
         }
         self.transactions.handle_sent();
         assert!(!self.transactions.is_unsent());
         if lose {
-            // It is sent again, to another server perhaps.
+            // It will be resent, perhaps to another server.
             return;
         }
         let (items, loans) = (&mut self.items, &mut self.loans);
@@ -563,7 +563,7 @@ impl World {
         TransactionDone { number, seq_next, seq_stable: Seq(0), root }
     }
 
-    /// An answer that was given already comes once more.
+    /// Delivers duplicates of earlier answers.
     fn repeat(&mut self) {
         if let Some((number, seq_next)) = self.last_done {
             let done = self.done(number, seq_next);
@@ -581,7 +581,7 @@ impl World {
         }
     }
 
-    /// The request goes to the server, or its answer comes.
+    /// Delivers the loan request to the server, or its answer to the client.
     fn borrow(&mut self, piece: u32, refuse: Option<ErrorCode>) {
         self.loans.step();
         match self.loan_answer.take() {
@@ -602,12 +602,12 @@ impl World {
         }
     }
 
-    /// The answer is lost on its way: the request is sent again.
+    /// Drops the loan's answer, so that the request is resent.
     fn lose_loan(&mut self) {
         self.loan_answer = None;
     }
 
-    /// What the server has lent is here, used, or on its way.
+    /// Checks that everything lent is free, used or in a message.
     fn check(&self) {
         let on_way = |pool| {
             let answered = match &self.loan_answer {
@@ -623,9 +623,9 @@ impl World {
             count(answered)
         };
         let used = |open: &BTreeSet<u64>, sent: &BTreeSet<u64>| {
-            let told =
+            let committed =
                 self.transactions.message().is_some_and(|t| t.number == self.server.transaction);
-            (open.len() + if told { 0 } else { sent.len() }) as u64
+            (open.len() + if committed { 0 } else { sent.len() }) as u64
         };
         let known = self.loans.request().is_some_and(|r| r.number == self.server.loan);
         for pool in [Pool::Data, Pool::Inodes] {
@@ -649,7 +649,7 @@ impl World {
         }
     }
 
-    /// Everything works again: all that is dirty becomes durable.
+    /// Stops injecting faults and commits all dirty items.
     fn finish(&mut self) {
         for _ in 0..200 {
             self.loans.retry();
@@ -776,7 +776,7 @@ proptest! {
 }
 
 #[test]
-fn a_full_volume_lets_go_of_what_it_has() {
+fn full_volume_can_free_its_blocks() {
     let mut world = World::new(260);
     for round in 0..200 {
         for _ in 0..4 {
@@ -794,7 +794,7 @@ fn a_full_volume_lets_go_of_what_it_has() {
             world.check();
         }
     }
-    // Nothing can be taken any more, and who waits is told so.
+    // The pool is empty, and a waiting operation fails.
     let mut waits = None;
     assert!(world.loans.blocks.peek(1).is_none() && !world.loans.blocks.want(&mut waits, false));
     (0..4).for_each(|_| world.borrow(60, None));
@@ -817,7 +817,7 @@ fn a_full_volume_lets_go_of_what_it_has() {
 }
 
 #[test]
-fn splinters_are_exchanged_when_they_leave_no_room() {
+fn fragments_are_returned_when_they_fill_the_pool() {
     let loans = &mut World::new(1000).loans;
     let answer = |loans: &mut Loans<'_>, lent: &[PoolPartRecord]| {
         loans.retry();
@@ -829,9 +829,9 @@ fn splinters_are_exchanged_when_they_leave_no_room() {
         returned
     };
     let blocks = |start, count| PoolPartRecord::new(PoolPart { pool: Pool::Runs, start, count });
-    let splinters: Vec<_> = (0..17).map(|at| blocks(1000 + 2 * at, 1)).collect();
-    assert_eq!(answer(loans, &splinters), 0);
-    // They are too few blocks for a transaction, and too many extents to be lent more.
+    let fragments: Vec<_> = (0..17).map(|at| blocks(1000 + 2 * at, 1)).collect();
+    assert_eq!(answer(loans, &fragments), 0);
+    // These are too few blocks for a transaction, and too many extents for another loan.
     let few = loans.run_blocks();
     assert!(few == 17 && loans.fitting() == DirtyBudget::default());
     assert!(answer(loans, &[]) > 0 && loans.run_blocks() < few);
@@ -841,10 +841,9 @@ fn splinters_are_exchanged_when_they_leave_no_room() {
     assert!(loans.request().is_some_and(|request| request.run_blocks > 0));
 }
 
-/// A leader that ends in the middle of a loan leaves a successor that answers with what was lent
-/// until then.
+/// If a leader dies in the middle of a loan, its successor answers with the part lent so far.
 #[test]
-fn only_a_refusal_says_that_there_is_no_space() {
+fn partial_loan_does_not_cause_enospc() {
     let loans = &mut World::new(1000).loans;
     let ask = |loans: &mut Loans<'_>| {
         loans.step();
@@ -866,10 +865,10 @@ fn only_a_refusal_says_that_there_is_no_space() {
     assert!(loans.is_short() && fails(loans));
 }
 
-/// A transaction can name a few pieces: of short ones it can't have as many as all that may be
-/// dirty needs. So less may be, and what is always fits, also when an attempt has failed.
+/// A transaction has few runs, so short extents cannot hold the full dirty budget. The budget
+/// shrinks, and the dirty items always fit, even after a failed attempt.
 #[test]
-fn a_transaction_fits_the_pieces_that_are_lent() {
+fn transaction_fits_fragmented_loans() {
     for piece in 3..40 {
         let mut world = World::new(1500);
         world.narrows = true;
@@ -889,7 +888,7 @@ fn a_transaction_fits_the_pieces_that_are_lent() {
             assert!(!world.transactions.is_idle(), "{piece}: there are not enough pieces");
             attempts += 1;
             world.step(1000);
-            // Changes go on while it is on its way, as far as there is room for them.
+            // Changes continue while it is in flight, as far as the budget allows.
             change_all(&mut world, &mut at);
             (0..4).for_each(|_| world.device(500, 0));
             world.send((round % 3 == 0).then_some(ErrorCode::NoSpace), false);
@@ -907,11 +906,11 @@ fn a_transaction_fits_the_pieces_that_are_lent() {
     }
 }
 
-/// Items of which no few splinters can hold the runs.
+/// More items than a few one-block extents can hold.
 const MUCH: Share = Share { items: 300, bytes: 100_000 };
 
 #[test]
-fn a_loan_in_vain_is_followed_by_a_pause() {
+fn futile_loan_causes_backoff() {
     let mut world = World::new(1000);
     let answer = |loans: &mut Loans<'_>, lent: &[PoolPartRecord]| {
         loans.step();
@@ -923,27 +922,27 @@ fn a_loan_in_vain_is_followed_by_a_pause() {
     let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
     let few = [lend(Pool::RunIds, 9, 64), lend(Pool::Inodes, 4096, 3072), lend(Pool::Runs, 300, 1)];
     assert!(answer(&mut world.loans, &few));
-    let mut patience = Vec::new();
+    let mut factors = Vec::new();
     for pause in 0..6 {
-        // What is to be written doesn't fit blocks that lie in so many pieces.
+        // The items do not fit such fragmented blocks.
         assert!(world.loans.reserve(MUCH).is_none());
         let mut requests = 0;
         for turn in 0..40 {
             let at = 1000 + 16 * (40 * pause + turn);
-            let splinters: Vec<_> = (0..8).map(|n| lend(Pool::Runs, at + 2 * n, 1)).collect();
+            let fragments: Vec<_> = (0..8).map(|n| lend(Pool::Runs, at + 2 * n, 1)).collect();
             let wants = {
                 world.loans.step();
                 world.loans.request().is_some_and(|request| request.run_blocks > 0)
             };
-            requests += u32::from(answer(&mut world.loans, if wants { &splinters } else { &[] }));
+            requests += u32::from(answer(&mut world.loans, if wants { &fragments } else { &[] }));
             assert!(world.loans.reserve(MUCH).is_none());
         }
         assert!(requests <= 4, "{requests} requests without a pause");
         assert!(world.loans.is_short());
-        patience.push(world.loans.patience());
+        factors.push(world.loans.patience());
         world.loans.retry();
     }
-    assert!(patience.is_sorted() && patience.last() == Some(&8), "{patience:?}");
+    assert!(factors.is_sorted() && factors.last() == Some(&8), "{factors:?}");
     let whole = [lend(Pool::Runs, 12_000, 256)];
     assert!(answer(&mut world.loans, &whole) && world.loans.reserve(MUCH).is_some());
     assert_eq!(world.loans.patience(), 1);
@@ -976,27 +975,27 @@ fn changes_after_the_snapshot_are_not_durable_with_it() {
 }
 
 impl World {
-    /// All that is dirty, in one transaction. Returns what the server was told of an inode:
-    /// nothing, that it is deleted, or its value.
+    /// Commits all dirty items. Returns the transaction's item for an inode: none, a tombstone or a
+    /// value.
     fn transact(&mut self, number: u64) -> Option<Option<Vec<u8>>> {
         self.step(1000);
         self.begin();
         self.step(1000);
         self.device(100, 0);
         self.device(100, 0);
-        let mut told = Values::new();
+        let mut sent = Values::new();
         if let Some(transaction) = self.transactions.message() {
-            transaction.runs().for_each(|run| read_run(run, &self.disk, &mut told));
+            transaction.runs().for_each(|run| read_run(run, &self.disk, &mut sent));
         }
         self.send(None, false);
         self.step(1000);
         let key = KeyBytes::from(Key::inode(Ino(number)));
-        told.remove(key.as_bytes())
+        sent.remove(key.as_bytes())
     }
 }
 
 #[test]
-fn what_never_left_is_deleted_without_a_trace() {
+fn uncopied_item_is_deleted_without_tombstone() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);
@@ -1005,7 +1004,7 @@ fn what_never_left_is_deleted_without_a_trace() {
     assert_eq!(world.transact(1), Some(some.clone()));
     world.change(1, None);
     assert_eq!(world.transact(1), Some(None), "the server has it");
-    // The deletion is durable and gone from memory. Who comes after it has never left.
+    // The tombstone is committed and out of memory. The next item of this key is never copied.
     world.change(1, some);
     world.change(1, None);
     assert_eq!(world.items.usage().dirty_items, 0);
@@ -1014,7 +1013,7 @@ fn what_never_left_is_deleted_without_a_trace() {
 }
 
 #[test]
-fn what_a_failed_attempt_had_is_deleted_with_a_tombstone() {
+fn item_of_failed_attempt_is_deleted_with_tombstone() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);
@@ -1026,16 +1025,16 @@ fn what_a_failed_attempt_had_is_deleted_with_a_tombstone() {
         world.step(1000);
     }
     assert_eq!(world.transactions.counters().failures, 1);
-    // Nobody knows what became of the copy.
+    // The fate of the copy is unknown.
     world.change(1, None);
     assert_eq!(world.transact(1), Some(None));
     world.finish();
 }
 
-/// The next leader fails to read what it has of the client. Another transaction under the same
-/// number would be written over the runs of the first, and be taken for it.
+/// The next leader fails to read the client's record. A different transaction with the same number
+/// would overwrite the first one's runs and be mistaken for it.
 #[test]
-fn what_a_server_may_have_recorded_is_sent_again_as_it_was() {
+fn possibly_committed_transaction_is_resent_unchanged() {
     for error in [ErrorCode::Io, ErrorCode::Corrupt, ErrorCode::Busy, ErrorCode::Evicted] {
         let mut world = World::new(1000);
         world.borrow(100, None);
@@ -1057,7 +1056,7 @@ fn what_a_server_may_have_recorded_is_sent_again_as_it_was() {
 }
 
 #[test]
-fn attempts_that_fail_use_up_no_number_of_the_feeds() {
+fn failed_attempts_consume_no_feed_sequence_number() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);
@@ -1079,7 +1078,7 @@ fn attempts_that_fail_use_up_no_number_of_the_feeds() {
 }
 
 #[test]
-fn what_the_flush_of_another_may_have_lost_is_written_again() {
+fn failed_flush_of_another_component_rewrites_runs() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);
@@ -1100,14 +1099,14 @@ fn what_the_flush_of_another_may_have_lost_is_written_again() {
 }
 
 #[test]
-fn what_is_deleted_while_its_copy_is_under_way_does_not_come_back() {
+fn item_deleted_during_its_commit_stays_deleted() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);
     world.change(1, Some([1; 10].to_vec()));
     world.begin();
     world.step(1000);
-    // Copied, and not answered. It goes, comes, and goes.
+    // The item is copied but not committed. Delete, recreate and delete it.
     world.change(1, None);
     world.change(1, Some([2; 10].to_vec()));
     world.change(1, None);
@@ -1121,7 +1120,7 @@ fn what_is_deleted_while_its_copy_is_under_way_does_not_come_back() {
 }
 
 #[test]
-fn limits_say_what_does_not_fit_a_transaction() {
+fn limits_reject_budget_larger_than_a_transaction() {
     let fits = |dirty_items, dirty_chunks| {
         let dirty = DirtyBudget { dirty_items, dirty_chunks };
         let limits = LoanLimits { dirty, ..LIMITS };

@@ -1,33 +1,32 @@
-//! How long a copy of a block holds that somebody outside has read, under whatever lock or none.
+//! Epochs: validity of block copies that the platform has read, under any lock or none.
 //!
 //! # Invariants
 //!
-//! * An epoch begins whenever a right to read is granted, and when the mount has changed file data
-//!   itself.
-//! * Nobody else changes a file, nor which blocks it has, while its lock is held here. So a block
-//!   of it is what it was at any time since the grant, but for what this host has written: it need
-//!   not have been known whose block it is when it was read.
-//!
-//! What this module deliberately doesn't know: who keeps copies, and what he writes.
+//! * A new epoch begins whenever read access is granted, and when the core itself changes file
+//!   data.
+//! * While a file's lock is held, no other client changes its data or its block map. So each of its
+//!   blocks is unchanged since the grant, except for this host's writes. A copy is therefore valid
+//!   even if the block's owner was unknown when it was read.
 
 use super::{LockClient, LockName};
 use crate::mutant::{Mutant, is_active};
 
-/// A part of a mount's life.
+/// An interval of a mount's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Epoch(pub u64);
 
-/// Which copies may stand in for some blocks.
+/// The epochs that decide which copies of some blocks are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epochs {
-    /// Those whose reading began in this one or later, unless their keeper has written there since.
+    /// A copy is valid if its read began in this epoch or later, and the platform has not written
+    /// the block since.
     pub since: Epoch,
-    /// What is read from now on is of this one at least.
+    /// Reads that begin from now on belong to this epoch or a later one.
     pub now: Epoch,
 }
 
 impl LockClient<'_> {
-    /// Which copies hold of blocks of the files under a lock that is being used.
+    /// The valid epochs for blocks of files under a lock that is in use.
     #[must_use]
     pub fn epochs(&self, name: &LockName) -> Option<Epochs> {
         let granted = self.locks[self.table.find(name)? as usize].refresh;
@@ -48,7 +47,7 @@ impl LockClient<'_> {
         self.table.find(name).is_some_and(|at| self.locks[at as usize].refresh <= epoch.0)
     }
 
-    /// File data have changed behind the keeper's back: no copy holds any more.
+    /// Invalidates all copies, because file data has changed without the platform's knowledge.
     pub fn outdate_copies(&mut self) {
         if !is_active(Mutant::AheadOutlivesZeroing) {
             self.refresh += 1;

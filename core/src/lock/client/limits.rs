@@ -1,51 +1,50 @@
-//! How much a lock client holds, and how long it waits for things.
+//! Capacities and timeouts of the lock client.
 
 use core::time::Duration;
 
-/// What a lock client may use.
+/// The lock client's limits.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Operations at a time.
+    /// Concurrent operations.
     pub ops: u32,
-    /// Locks that one operation holds, and one it waits for.
+    /// Locks that one operation holds, including the one that it waits for.
     pub holds_per_op: u32,
-    /// Locks: in use, waited for, idle, or being given back.
+    /// Size of the lock table: locks in use, awaited, idle or being revoked.
     pub locks: u32,
-    /// Idle locks that are kept. Above, the longest idle is given back.
+    /// Idle locks kept. Beyond this, the longest idle one is released.
     pub idle: u32,
-    /// How long local operations may go on using a lock from when its revoke has arrived.
+    /// How long local operations may keep using a lock after its revoke arrives.
     pub grace: Duration,
-    /// How long, within the grace, an unused lock is kept for a local operation that follows. One
-    /// writer's next write comes sooner than a lock can travel.
+    /// How long, within the grace period, an unused lock is kept for the next local operation. A
+    /// writer's next write arrives sooner than a lock can move between hosts.
     pub linger: Duration,
-    /// How long somebody may go by what he was told as briefly as can be said, if he isn't made to
-    /// forget it; at least as long as by what holds for `valid`.
+    /// How long the kernel may use a reply with the shortest TTL unless it is invalidated. The
+    /// lifetime of a reply with the full TTL applies if that is longer.
     pub believed: Duration,
-    /// How long he is told that names hold: see [`beliefs`](super::kernel_cache). Zero for not at all.
+    /// The TTL of dentries: see [`kernel_cache`](super::kernel_cache). Zero disables their caching.
     pub valid: Duration,
-    /// How long a lock must be held at most before names may be believed under it.
+    /// Upper bound on the time for which a lock must be held before dentries are cached under it.
     pub calm_max: Duration,
-    /// How long to wait after a refusal before asking again.
+    /// Retry delay after a refusal.
     pub retry: Duration,
-    /// How often to ask again, when the server has no room, before the waiting operations are
-    /// refused. Below 255.
+    /// Retries while the server lacks capacity, before the waiting operations fail. Below 255.
     pub retries: u8,
 }
 
-/// Limits under which the client could not go on.
+/// An invalid lock client limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
     /// Every number must be at least 1, and a number of slots fits in 31 bits.
     Range,
-    /// Locks must be more than all operations can hold together and the idle ones: else none could
-    /// be given back although an operation waits for a slot.
+    /// `locks` must exceed the holds of all operations plus `idle`. Otherwise an operation could
+    /// wait for a slot while no lock can be released.
     Locks,
-    /// Lingering is a part of the grace.
+    /// `linger` exceeds `grace`.
     Linger,
 }
 
 impl Limits {
-    /// Checks that they go together.
+    /// Checks that the limits are consistent.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let holds = u64::from(self.ops) * u64::from(self.holds_per_op);
         if self.retries == u8::MAX {

@@ -1,6 +1,4 @@
-//! What a lock client hears from its server, and says to it.
-//!
-//! What this module deliberately doesn't know: the phases in which a lock is given back.
+//! The lock client's protocol: messages from and to the server, and lock recovery.
 
 use super::kernel_cache::Belief;
 use super::{LockClient, Phase, Refused, Reply, Standing, Violation};
@@ -11,10 +9,10 @@ use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 
 impl LockClient<'_> {
-    /// A server has been greeted. Messages of other terms are refused from now on. `recorded` says
-    /// that the server will ask what is held, as the metadata server does in every term; else it
-    /// knows that nothing is. Until that is done
-    /// nothing is sent, but what is held can be used. Greeting the same term again changes nothing.
+    /// Starts a new term; messages of other terms are rejected from now on. If `recorded`, the
+    /// server will recover the held locks, as the metadata server does in every term; otherwise it
+    /// knows that none are held. During recovery nothing is sent, but held locks stay usable.
+    /// Greeting the same term again has no effect.
     pub fn handle_greeting(&mut self, term: Term, recorded: bool) -> Result<(), Violation> {
         if term == self.term {
             return Ok(());
@@ -44,7 +42,7 @@ impl LockClient<'_> {
         Ok(())
     }
 
-    /// A message from the server of this term.
+    /// Handles a message from the server of `term`.
     pub fn handle_message(
         &mut self,
         now: Instant,
@@ -68,7 +66,7 @@ impl LockClient<'_> {
                 self.on_refuse(now, name, mode, refusal)?;
                 Reply::Nothing
             }
-            // A client that the server has just come to know is asked too, and has nothing yet.
+            // The server also recovers a new client, which holds nothing yet.
             ToClient::Recover { from }
                 if self.standing == Standing::Recovering || self.holds_nothing() =>
             {
@@ -80,8 +78,8 @@ impl LockClient<'_> {
         Ok(reply)
     }
 
-    /// Fills the batch with what is held, in the order of the names, from this key on; returns how
-    /// many that are. None, and recovery is over. A lock that is being given back is still held.
+    /// Fills `batch` with the held locks from key `from` on, in name order, and returns their
+    /// number. An empty batch ends recovery. A lock that is being revoked still counts as held.
     pub fn recover(&mut self, from: Key, batch: &mut [Held]) -> usize {
         assert!(!batch.is_empty(), "a batch must be able to hold something");
         let mut len = 0;
@@ -113,7 +111,7 @@ impl LockClient<'_> {
         self.views().all(|view| view.mode == Mode::Null)
     }
 
-    /// The next message for the server. None while it is being told what is held.
+    /// The next message for the server. `None` during recovery.
     pub fn poll_message(&mut self, now: Instant) -> Option<ToServer> {
         while let Some(slot) = self.outbox.pop_front(&mut self.in_outbox) {
             let message = self.due(slot);
@@ -162,7 +160,7 @@ impl LockClient<'_> {
         Ok(())
     }
 
-    /// What has been given back already needs no answer: the release, sent or due, is it.
+    /// Handles a revoke. If the lock is already released, the release, sent or due, is the answer.
     fn on_revoke(
         &mut self,
         now: Instant,
@@ -173,7 +171,7 @@ impl LockClient<'_> {
         let Some(slot) = self.table.find(&name) else { return Ok(()) };
         let lock = &self.locks[slot as usize];
         if lock.told == Mode::Null {
-            // What is held but has not been reported can't have been granted in this term.
+            // A lock that is held but not yet recovered cannot have been granted in this term.
             return if lock.mode == Mode::Null { Ok(()) } else { Err(Violation::Generation) };
         }
         if generation < lock.generation {

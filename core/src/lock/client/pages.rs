@@ -1,16 +1,14 @@
-//! Pages of files that somebody outside keeps under a lock, and may store into without a word.
+//! File pages that the kernel caches under a lock, and may dirty without notice.
 //!
 //! # Invariants
 //!
 //! * Pages are covered by the lock in the mode in which they were [read](super::Class::Pages). They
-//!   have no time that could be over: the lock leaves that mode only when they are forgotten.
-//! * They are recalled once, after grace, when nobody reads any. From then until the release none
-//!   are read: the keeper need not wait for those that he has asked for, and a busy mapping doesn't
-//!   keep the lock.
-//! * Meanwhile all other operations use the lock as before. Forgetting writes what was stored, and
-//!   may have to wait for any of them.
-//!
-//! What this module deliberately doesn't know: which pages, and how they are forgotten.
+//!   have no TTL: the lock leaves that mode only after they are invalidated.
+//! * They are invalidated once, after grace, when `readers` is 0. From then until the release no
+//!   page is read, so the platform need not wait for outstanding page reads, and a busy mapping
+//!   cannot retain the lock.
+//! * Meanwhile all other operations use the lock as before. Invalidation writes back dirty pages,
+//!   and may have to wait for any of them.
 
 use super::{Lock, LockClient, LockName, Mode, Phase};
 use crate::mutant::{Mutant, is_active};
@@ -19,11 +17,11 @@ use outrider_hal::Instant;
 /// The pages under one lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pages {
-    /// What covers all of them.
+    /// The mode that covers all of them.
     mode: Mode,
-    /// Operations that read some.
+    /// Operations that are reading pages.
     readers: u32,
-    /// A recall is at work.
+    /// An invalidation is in progress.
     is_recalled: bool,
 }
 
@@ -41,7 +39,7 @@ impl Pages {
         self.readers -= 1;
     }
 
-    /// Only those are left that this covers.
+    /// Records that only pages covered by `kept` remain.
     pub(super) fn forget(&mut self, kept: Mode) {
         self.is_recalled = false;
         if !kept.covers(self.mode) {
@@ -56,21 +54,21 @@ impl Pages {
 }
 
 impl Lock {
-    /// If pages are to be recalled now: what covers those that may stay.
+    /// If a page invalidation is due: the mode that covers the pages that may stay.
     pub(super) fn pages_due(&self) -> Option<Mode> {
         let revoke = self.revoke.filter(|revoke| revoke.phase == Phase::Unmapping)?;
         (self.pages.readers == 0 && !self.pages.is_recalled).then_some(revoke.to)
     }
 
-    /// The same, and they are being recalled.
+    /// Like `pages_due`, and marks the invalidation as started.
     pub(super) fn recall_pages(&mut self) -> Option<Mode> {
         self.pages_due().inspect(|_| self.pages.is_recalled = true)
     }
 }
 
 impl LockClient<'_> {
-    /// Whether something may have been stored into pages under the lock. Then it is held for
-    /// writing, and stays until that is written.
+    /// Whether pages under the lock may be dirty. Then the lock is held for writing until they are
+    /// written back.
     #[must_use]
     pub fn has_stores(&self, name: &LockName) -> bool {
         self.table.find(name).is_some_and(|slot| self.locks[slot as usize].pages.mode.writes())

@@ -1,4 +1,4 @@
-//! The client's locks, case by case.
+//! Unit tests of the lock client.
 
 extern crate std;
 
@@ -93,7 +93,7 @@ fn silent(client: &mut LockClient<'_>, now: Instant) {
 }
 
 #[test]
-fn a_revoke_goes_through_its_phases() {
+fn revoke_goes_through_its_phases() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.mark_dirty(&name(), Seq(3));
@@ -102,7 +102,7 @@ fn a_revoke_goes_through_its_phases() {
     // Grace: while an operation uses it, others join.
     assert!(matches!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Held { .. })));
     silent(&mut client, START);
-    // Its end: no more come in, and those inside leave.
+    // After grace: no operation is admitted, and the users finish.
     let end = at(10_000);
     assert_eq!(client.poll_timeout(), Some(end));
     client.handle_timeout(end);
@@ -110,19 +110,19 @@ fn a_revoke_goes_through_its_phases() {
     client.release_all(end, OpId(0));
     silent(&mut client, end);
     client.release_all(end, OpId(1));
-    // What is dirty is committed.
+    // Dirty items are committed.
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
     client.mark_buffered(end, &name(), false);
     client.on_durable(end, Seq(2));
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
     silent(&mut client, end);
     client.on_durable(end, Seq(3));
-    // What is cached is dropped; until then the lock is held.
+    // Cached items are dropped; until then the lock is held.
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
     assert_eq!(client.mode(&name()), Mode::Write);
     silent(&mut client, end);
     client.caches_dropped(end, &name());
-    // Then it is given back, and only then asked for again.
+    // The lock is released, and only then requested again.
     assert_eq!(client.poll_message(end), Some(released(5, Mode::Null)));
     let request = ToServer::Request { name: name(), mode: Mode::Read };
     assert_eq!(client.poll_message(end), Some(request));
@@ -130,7 +130,7 @@ fn a_revoke_goes_through_its_phases() {
 }
 
 #[test]
-fn nothing_dirty_nothing_used_nothing_to_wait_for() {
+fn clean_unused_lock_is_released_without_waiting() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.release_all(START, OpId(0));
@@ -144,7 +144,7 @@ fn nothing_dirty_nothing_used_nothing_to_wait_for() {
 }
 
 #[test]
-fn a_writer_that_a_reader_waits_for_keeps_reading() {
+fn downgrade_to_read_keeps_readers_and_cache() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Write);
     let Ok(Acquired::Held { refresh }) = acquire(&mut client, 0, name(), Mode::Read) else {
@@ -155,7 +155,7 @@ fn a_writer_that_a_reader_waits_for_keeps_reading() {
     client.mark_dirty(&name(), Seq(1));
     revoke(&mut client, START, 5, Mode::Read);
     client.handle_timeout(at(500));
-    // Readers need not leave, and others come in.
+    // Existing readers stay, and new ones are admitted.
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
     assert!(matches!(acquire(&mut client, 2, name(), Mode::Read), Ok(Acquired::Held { .. })));
     assert_eq!(acquire(&mut client, 3, name(), Mode::Write), Ok(Acquired::Waiting));
@@ -164,7 +164,7 @@ fn a_writer_that_a_reader_waits_for_keeps_reading() {
     client.caches_dropped(at(500), &name());
     assert_eq!(client.poll_message(START), Some(released(5, Mode::Read)));
     assert_eq!(client.mode(&name()), Mode::Read);
-    // Back to write without a lapse: what was read is still good.
+    // Read access never lapsed, so cached data stays valid after the upgrade.
     grant(&mut client, name(), 6, Mode::Write);
     assert_eq!(client.poll_ready(), Some((OpId(3), Ok(()))));
     let write = acquire(&mut client, 3, name(), Mode::Write);
@@ -172,7 +172,7 @@ fn a_writer_that_a_reader_waits_for_keeps_reading() {
 }
 
 #[test]
-fn reading_anew_needs_a_refresh() {
+fn regranted_lock_has_new_refresh_number() {
     let mut client = mounted();
     let mut seen = Vec::new();
     for generation in 1..4 {
@@ -191,11 +191,11 @@ fn reading_anew_needs_a_refresh() {
 }
 
 #[test]
-fn grace_can_not_be_extended() {
+fn grace_cannot_be_extended() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Write);
     revoke(&mut client, START, 5, Mode::Null);
-    // One operation follows the other without a gap, as long as it is let in.
+    // Operations overlap without a gap for as long as they are admitted.
     let mut served = 0;
     for step in 1..100 {
         let now = at(step * 400);
@@ -292,9 +292,8 @@ fn parking_what_a_notification_waits_for_would_never_end() {
     assert!(!ends);
 }
 
-/// A kernel was told attributes under a lock, and believes them for a while: whether it still does
-/// when the lock is given back.
-fn a_lock_goes_before_what_was_told_is_forgotten() -> bool {
+/// Returns true if a lock is released while the kernel still caches attributes read under it.
+fn is_released_before_ttl_expires() -> bool {
     let believed = Duration::from_millis(8);
     let mut client = new_client(&Limits { believed, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
@@ -305,27 +304,27 @@ fn a_lock_goes_before_what_was_told_is_forgotten() -> bool {
     client.release_all(at(1_000), OpId(0));
     let mut now = at(1_000);
     while client.poll_action().is_none() {
-        now = client.poll_timeout().expect("it goes on by itself");
+        now = client.poll_timeout().expect("a timer is pending");
         client.handle_timeout(now);
     }
     now < at(9_000)
 }
 
 #[test]
-fn a_lock_is_given_back_when_what_was_told_is_forgotten() {
-    assert!(!a_lock_goes_before_what_was_told_is_forgotten());
+fn release_waits_for_attribute_ttl() {
+    assert!(!is_released_before_ttl_expires());
 }
 
 #[test]
-fn a_lock_given_back_too_early_would_leave_attributes_believed() {
+fn release_before_attribute_ttl_caught() {
     activate(Some(Mutant::ReleaseWhileBelieved));
-    let too_early = a_lock_goes_before_what_was_told_is_forgotten();
+    let too_early = is_released_before_ttl_expires();
     activate(None);
     assert!(too_early);
 }
 
 #[test]
-fn who_goes_on_reading_need_not_forget() {
+fn downgrade_to_read_does_not_wait_for_ttl() {
     let mut client = new_client(&Limits { believed: Duration::from_secs(9), ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
@@ -336,8 +335,8 @@ fn who_goes_on_reading_need_not_forget() {
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
 }
 
-/// A lock was asked for in one term, and again in the next, whose server has granted it to another
-/// mount. Then the grant of the older term arrives, which a leader that was stopped has made.
+/// A lock is requested in one term and again in the next, whose leader grants it to another client.
+/// Then a grant arrives from the old leader, which was paused. Returns true if it is accepted.
 fn holds_by_a_grant_of_an_older_term() -> bool {
     let mut client = mounted();
     assert_eq!(acquire(&mut client, 0, name(), Mode::Write), Ok(Acquired::Waiting));
@@ -353,12 +352,12 @@ fn holds_by_a_grant_of_an_older_term() -> bool {
 }
 
 #[test]
-fn a_grant_of_an_older_term_is_not_taken() {
+fn grant_of_older_term_is_rejected() {
     assert!(!holds_by_a_grant_of_an_older_term());
 }
 
 #[test]
-fn a_grant_of_an_older_term_would_give_a_lock_to_two() {
+fn grant_of_older_term_caught() {
     activate(Some(Mutant::GrantOfOldTerm));
     let holds = holds_by_a_grant_of_an_older_term();
     activate(None);
@@ -366,7 +365,7 @@ fn a_grant_of_an_older_term_would_give_a_lock_to_two() {
 }
 
 #[test]
-fn who_holds_a_lock_never_waits_for_it() {
+fn holder_never_waits_for_its_lock() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Read);
     revoke(&mut client, START, 5, Mode::Null);
@@ -389,7 +388,7 @@ fn one_operation_holds_a_bounded_number() {
 }
 
 #[test]
-fn revokes_of_what_is_gone_have_their_answer() {
+fn stale_and_repeated_revokes_need_no_extra_release() {
     let mut client = mounted();
     revoke(&mut client, START, 5, Mode::Null);
     silent(&mut client, START);
@@ -397,7 +396,7 @@ fn revokes_of_what_is_gone_have_their_answer() {
     client.release_all(START, OpId(0));
     revoke(&mut client, START, 5, Mode::Null);
     silent(&mut client, START);
-    // A repetition is one revoke, and lowers what is left if it asks for more.
+    // A repeated revoke joins the first, and may lower its target mode.
     revoke(&mut client, at(500), 6, Mode::Read);
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
     revoke(&mut client, at(500), 6, Mode::Read);
@@ -405,42 +404,42 @@ fn revokes_of_what_is_gone_have_their_answer() {
     client.caches_dropped(at(500), &name());
     assert_eq!(client.poll_action(), drops(Mode::Null, 1));
     client.caches_dropped(at(500), &name());
-    // A late confirmation is of nothing.
+    // A late completion has no effect.
     client.caches_dropped(at(500), &name());
     assert_eq!(client.poll_message(START), Some(released(6, Mode::Null)));
     silent(&mut client, START);
 }
 
 #[test]
-fn what_no_server_says_is_a_violation() {
+fn invalid_server_messages_are_violations() {
     let mut client = mounted();
-    let mut say = |message| client.handle_message(START, TERM, &message).unwrap_err();
+    let mut violation = |message| client.handle_message(START, TERM, &message).unwrap_err();
     let grant_of = |mode| ToClient::Grant { name: name(), generation: 5, mode };
     let refusal = Refusal::Full;
     let refuse = ToClient::Refuse { name: name(), mode: Mode::Read, refusal };
-    assert_eq!(say(grant_of(Mode::Read)), Violation::NotAsked);
-    assert_eq!(say(refuse), Violation::NotAsked);
+    assert_eq!(violation(grant_of(Mode::Read)), Violation::NotAsked);
+    assert_eq!(violation(refuse), Violation::NotAsked);
     let recover = ToClient::Recover { from: Key::MIN };
     let asked_first = client.handle_message(START, TERM, &recover);
     assert_eq!(asked_first, Ok(Reply::Batch(Key::MIN)));
     hold(&mut client, 0, name(), 5, Mode::Read);
-    let mut say = |message| client.handle_message(START, TERM, &message).unwrap_err();
-    assert_eq!(say(recover), Violation::NotAsked);
-    assert_eq!(say(grant_of(Mode::Read)), Violation::NotAsked);
+    let mut violation = |message| client.handle_message(START, TERM, &message).unwrap_err();
+    assert_eq!(violation(recover), Violation::NotAsked);
+    assert_eq!(violation(grant_of(Mode::Read)), Violation::NotAsked);
     let early = ToClient::Revoke { name: name(), generation: 6, to: Mode::Null };
-    assert_eq!(say(early), Violation::Generation);
+    assert_eq!(violation(early), Violation::Generation);
     assert_eq!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Waiting));
     assert!(client.poll_message(START).is_some());
-    let mut say = |message| client.handle_message(START, TERM, &message).unwrap_err();
-    assert_eq!(say(grant_of(Mode::WriteOnly)), Violation::NotAsked);
-    assert_eq!(say(grant_of(Mode::Write)), Violation::Generation);
+    let mut violation = |message| client.handle_message(START, TERM, &message).unwrap_err();
+    assert_eq!(violation(grant_of(Mode::WriteOnly)), Violation::NotAsked);
+    assert_eq!(violation(grant_of(Mode::Write)), Violation::Generation);
     revoke(&mut client, START, 5, Mode::Null);
     let during = ToClient::Grant { name: name(), generation: 7, mode: Mode::Write };
     assert_eq!(client.handle_message(START, TERM, &during), Err(Violation::Revoking));
 }
 
 #[test]
-fn the_final_mode_is_asked_for_directly() {
+fn one_request_covers_reader_and_writer() {
     let mut client = mounted();
     assert_eq!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Waiting));
     assert_eq!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Waiting));
@@ -450,7 +449,7 @@ fn the_final_mode_is_asked_for_directly() {
 }
 
 #[test]
-fn a_refused_request_is_made_again_a_few_times() {
+fn refused_request_has_bounded_retries() {
     let mut client = mounted();
     assert_eq!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Waiting));
     let request = ToServer::Request { name: name(), mode: Mode::Read };
@@ -479,7 +478,7 @@ fn a_refused_request_is_made_again_a_few_times() {
 }
 
 #[test]
-fn past_the_lease_nothing_is_admitted_and_nothing_is_lost() {
+fn expired_lease_blocks_operations_and_keeps_locks() {
     let mut client = new_client(&LIMITS);
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, at(100));
@@ -496,14 +495,14 @@ fn past_the_lease_nothing_is_admitted_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_new_server_is_told_what_is_still_held() {
+fn new_leader_recovers_held_locks() {
     let mut client = mounted();
     for number in [7, 2, 9, 4] {
         hold(&mut client, 0, group(number), number, Mode::Write);
         client.release_all(START, OpId(0));
     }
-    // One is waited for; one is being given back because it is one too many, and one because the
-    // server wants it: those are still held.
+    // One lock is awaited. One is being released as surplus and one is being revoked; both are
+    // still held.
     assert_eq!(acquire(&mut client, 1, group(5), Mode::Read), Ok(Acquired::Waiting));
     assert!(client.poll_message(START).is_some());
     let name = group(2);
@@ -520,7 +519,7 @@ fn a_new_server_is_told_what_is_still_held() {
     assert_eq!(client.handle_message(START, Term::new(3, 0), &stale), Err(Violation::Term));
     assert_eq!(client.handle_greeting(TERM, true), Err(Violation::Term));
     assert_eq!(client.poll_message(START), None);
-    // What is held can be used meanwhile.
+    // Held locks stay usable during recovery.
     assert!(matches!(acquire(&mut client, 0, group(4), Mode::Write), Ok(Acquired::Held { .. })));
 
     let mut batch = [Held { name: LockName::RENAME, mode: Mode::Null }; 2];
@@ -543,7 +542,7 @@ fn a_new_server_is_told_what_is_still_held() {
 }
 
 #[test]
-fn idle_locks_beyond_the_limit_are_given_back() {
+fn idle_locks_beyond_the_limit_are_released() {
     let mut client = mounted();
     for number in 0..4 {
         hold(&mut client, 0, group(number), number + 1, Mode::Read);
@@ -593,7 +592,7 @@ fn an_interrupted_wait_leaves_nothing_behind() {
     client.release_all(START, OpId(0));
     silent(&mut client, START);
     assert_eq!(client.locks_used(), 0);
-    // Asked for already, the grant comes for nobody, and is kept for whoever comes next.
+    // The request was already sent. Its grant finds no waiter, and is kept for the next operation.
     assert_eq!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Waiting));
     assert!(client.poll_message(START).is_some());
     client.release_all(START, OpId(0));
@@ -602,12 +601,12 @@ fn an_interrupted_wait_leaves_nothing_behind() {
     assert!(matches!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Held { .. })));
 }
 
-/// Two mounts, each with some operations that write to the same file all the time.
+/// Two clients whose operations write to the same file continuously.
 struct Duel {
     now: Instant,
     server: LockServer<'static>,
     clients: [LockClient<'static>; 2],
-    /// Operations done in each ownership.
+    /// Operations completed in each period of ownership.
     batches: Vec<u32>,
     owner: usize,
 }
@@ -683,8 +682,8 @@ impl Duel {
     }
 }
 
-/// Two mounts that write in turn get many operations done for each time the lock travels, be it by
-/// several threads without a gap or by one with a short one; and neither starves.
+/// Two competing writers complete many operations per lock transfer, and neither starves. This
+/// holds for several threads without a gap, and for one thread with a short gap.
 #[test]
 fn ownership_comes_in_batches() {
     for (threads, pause) in [(3, 0), (1, 200)] {
@@ -694,12 +693,12 @@ fn ownership_comes_in_batches() {
             (duel.batches.len() as u32, duel.batches.iter().sum::<u32>());
         std::println!("{threads} threads: {operations} operations in {ownerships} ownerships");
         assert!(ownerships > 8, "one of them starves: {:?}", duel.batches);
-        assert!(operations / ownerships >= 5, "the lock only travels: {:?}", duel.batches);
+        assert!(operations / ownerships >= 5, "too few operations per grant: {:?}", duel.batches);
     }
 }
 
 #[test]
-fn limits_must_go_together() {
+fn inconsistent_limits_are_rejected() {
     assert_eq!(LIMITS.validate(), Ok(()));
     assert_eq!(Limits { ops: 0, ..LIMITS }.validate(), Err(LimitsError::Range));
     assert_eq!(Limits { retries: 255, ..LIMITS }.validate(), Err(LimitsError::Range));
@@ -713,10 +712,10 @@ fn any_mode() -> impl Strategy<Value = Mode> {
 }
 
 proptest! {
-    /// Whatever a server says, in whatever order: a violation or taken, and never the end of the
-    /// mount; nothing is used in a mode that isn't held.
+    /// Any sequence of server messages is either accepted or a violation, and never panics. No lock
+    /// is used in a mode that is not held.
     #[test]
-    fn no_server_upsets_the_client(
+    fn arbitrary_messages_never_panic_the_client(
         events in proptest::collection::vec(
             (0u8..16, 0u64..4, any_mode(), 0u64..6, 0u32..3), 0..200
         ),

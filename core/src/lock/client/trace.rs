@@ -47,8 +47,8 @@ impl RevokePhase {
             Phase::Grace { .. } => RevokePhase::Grace,
             Phase::Unmapping => RevokePhase::InvalidatePages,
             Phase::Recalling => RevokePhase::InvalidateEntries,
-            Phase::Emptying { told: false } => RevokePhase::Drain,
-            Phase::Emptying { told: true } => RevokePhase::Flush,
+            Phase::Emptying { notified: false } => RevokePhase::Drain,
+            Phase::Emptying { notified: true } => RevokePhase::Flush,
             Phase::Dropping => RevokePhase::DropItems,
         }
     }

@@ -1,5 +1,5 @@
-//! What a compaction of a mount comes to, whatever of the choices a server may make it was asked
-//! for: what a map says, in the very blocks that a server which merges by itself would write.
+//! Output of remote compaction for any valid request: it matches a model, and is block for block
+//! what a local compaction on the server would write.
 
 extern crate std;
 
@@ -20,7 +20,7 @@ use outrider_hal::{BlockOp, BlockRequest, Completion};
 use std::collections::BTreeMap;
 use std::vec::Vec;
 
-/// What a server asks for.
+/// A compaction request, and its model.
 struct Asked {
     uppers: Vec<CompactRunRecord>,
     lowers: Vec<CompactRunRecord>,
@@ -28,15 +28,15 @@ struct Asked {
     target: u8,
     tail_after: Option<KeyBytes>,
     drop_tombstones: bool,
-    /// The newest of the order numbers on top.
+    /// The highest order number among the upper runs.
     order: u64,
-    /// Of each key the newest item, tombstones among them.
+    /// The newest item of each key, including tombstones.
     newest: Items,
 }
 
 impl Asked {
-    /// Anything that can be merged: of level 0 several runs, of another one, over some of the next
-    /// or over none, or runs of level 0 that stay there.
+    /// A random valid request: several runs of level 0 or one of another level, over zero or more
+    /// runs of the next level; or an intra-L0 compaction.
     fn any(rig: &mut Rig) -> Asked {
         let joins = rig.rng.one_in(4);
         let target = if joins { 0 } else { 1 + rig.rng.below(3) as u8 };
@@ -50,7 +50,7 @@ impl Asked {
             uppers.push(CompactRunRecord::new(order, &entry));
             newest.extend(items);
         }
-        // Which is the newest is said by the numbers, not by the place.
+        // Order numbers determine age; position in the request does not.
         rig.rng.shuffle(&mut uppers);
         let drop_tombstones = !joins && rig.rng.one_in(2);
         let in_parts = !joins && rig.rng.one_in(3);
@@ -69,7 +69,7 @@ impl Asked {
         Compact::new(fixed, &self.uppers, &self.lowers, &self.spaces).unwrap()
     }
 
-    /// What each item that is left comes to stand in.
+    /// The output level of this key.
     fn level_of(&self, key: &KeyBytes) -> u8 {
         match self.tail_after.is_some_and(|after| *key > after) {
             true => self.target - 1,
@@ -77,8 +77,8 @@ impl Asked {
         }
     }
 
-    /// What must come out, by level. What goes to the last level that has any leaves tombstones
-    /// behind, what stays above it keeps them.
+    /// The expected output, by level. Tombstones are dropped in the last populated level, and kept
+    /// above it.
     fn expected(&self) -> BTreeMap<(u8, KeyBytes), Option<Vec<u8>>> {
         let dropped = |key: &KeyBytes, stored: &Option<Vec<u8>>| {
             stored.is_none() && self.drop_tombstones && self.level_of(key) == self.target
@@ -88,7 +88,7 @@ impl Asked {
     }
 }
 
-/// Runs that go together in a level: none overlaps another.
+/// Non-overlapping runs for one level.
 fn lowers(rig: &mut Rig, newest: &mut Items) -> Vec<CompactRunRecord> {
     let all: Vec<_> = rig.items(300).into_iter().collect();
     let pieces = rig.rng.below(5) as usize;
@@ -102,7 +102,7 @@ fn lowers(rig: &mut Rig, newest: &mut Items) -> Vec<CompactRunRecord> {
     records
 }
 
-/// What a server writes that merges the same by itself, and the runs that it comes to.
+/// The runs and blocks that a local compaction of the same inputs produces.
 fn by_itself(rig: &Rig, choice: &Choice, asked: &Asked) -> (Vec<Run>, BTreeMap<u64, Block>) {
     let (of, filter_key) = (volume().volume(), volume().fields().name_key);
     let limits = LIMITS.cache();
@@ -126,11 +126,11 @@ fn by_itself(rig: &Rig, choice: &Choice, asked: &Asked) -> (Vec<Run>, BTreeMap<u
                 merge.give_block(sealed.block);
             }
             Ok(Progress::Change) => return (merge.change().add.to_vec(), written),
-            Ok(progress @ (Progress::Block | Progress::Space)) => panic!("it wants a {progress:?}"),
+            Ok(progress @ (Progress::Block | Progress::Space)) => panic!("unexpected {progress:?}"),
             Err(Stop::Fail(error)) => panic!("{error:?}"),
             Err(Stop::Wait(_)) => {
                 while let Some(BlockRequest { tag, mut op }) = cache.poll_transfer() {
-                    let BlockOp::Read(blkno, block) = &mut op else { panic!("it only reads") };
+                    let BlockOp::Read(blkno, block) = &mut op else { panic!("not a read") };
                     block.0 = rig.disk[&blkno.0].0;
                     cache.handle_completion(Completion { tag, op, result: Ok(()) });
                 }
@@ -143,7 +143,7 @@ fn by_itself(rig: &Rig, choice: &Choice, asked: &Asked) -> (Vec<Run>, BTreeMap<u
     }
 }
 
-/// What stands in these runs on the disk, by level.
+/// Reads the items of these runs from the disk, by level.
 fn read(rig: &Rig, runs: &[Run]) -> BTreeMap<(u8, KeyBytes), Option<Vec<u8>>> {
     let mut found = BTreeMap::new();
     for run in runs {
@@ -165,7 +165,7 @@ fn read(rig: &Rig, runs: &[Run]) -> BTreeMap<(u8, KeyBytes), Option<Vec<u8>>> {
 }
 
 #[test]
-fn what_is_made_is_what_a_map_says_and_what_a_server_would_write() {
+fn remote_compaction_matches_model_and_local_compaction() {
     let (mut tails, mut drops, mut several) = (0, 0, 0);
     for seed in 0..120 {
         let mut rig = Rig::new(seed);
@@ -174,7 +174,7 @@ fn what_is_made_is_what_a_map_says_and_what_a_server_would_write() {
         let (runs, blocks) = by_itself(&rig, &choice, &asked);
         rig.compactor.handle_compact(&asked.message()).unwrap();
         while !rig.compactor.has_result() {
-            assert!(rig.turn() || rig.compactor.has_result(), "it hangs");
+            assert!(rig.turn() || rig.compactor.has_result(), "no progress");
         }
         let result = rig.compactor.result().unwrap();
         assert_eq!(result.error, None);
@@ -184,7 +184,7 @@ fn what_is_made_is_what_a_map_says_and_what_a_server_would_write() {
             assert!(rig.disk[&blkno].0 == block.0, "seed {seed}: block {blkno}");
         }
         assert_eq!(choice.check_outputs(&runs), Ok(()), "seed {seed}");
-        assert!(runs.iter().all(|run| run.order == asked.order), "that of the newest input");
+        assert!(runs.iter().all(|run| run.order == asked.order), "order of the newest input");
         assert!(read(&rig, &runs) == asked.expected(), "seed {seed}");
         tails += u32::from(runs.iter().any(|run| run.level != asked.target));
         drops += u32::from(asked.expected().len() < asked.newest.len());

@@ -143,28 +143,28 @@ impl<'m> Mount<'m> {
         !self.journal.can_log() && (self.slots.waits(syncs) || !self.is_synced(self.company.wanted))
     }
 
-    /// The journal has the blocks that were lent for it, if there are any.
+    /// Passes the journal's loan to the journal, once there is one.
     pub(in crate::client::mount) fn lend_journal(&mut self) {
         if let (Some(loan), Some(client)) = (self.loans.journal(), self.client()) {
             self.journal.lend(loan, Author { client, nonce: self.config.nonce });
         }
     }
 
-    /// A transaction has just begun.
+    /// Closes the journal's open transaction, whose commit has just begun.
     pub(in crate::client::mount) fn close_journal(&mut self, now: Instant) {
         let (named, since_ms) = (self.transactions.named(), self.dirty_since_ms(now));
         let entries = self.journal.close(&mut self.items, named, since_ms);
         self.transactions.void(entries);
     }
 
-    /// It is recorded.
+    /// Voids the committed transaction's entries, and wakes its waiters.
     pub(in crate::client::mount) fn void_journal(&mut self) {
         self.journal.on_recorded();
         self.resume_walks();
         self.slots.wake(syncs);
     }
 
-    /// The device has done something for the journal.
+    /// Handles the completion of a journal request.
     pub(in crate::client::mount) fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
         if !self.journal.handle_completion(done) {
             return;
@@ -177,7 +177,7 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// What the host's clock said at the open transaction's oldest change; 0 if there is no clock.
+    /// Wall-clock time of the open transaction's oldest change; 0 if the clock is unknown.
     fn dirty_since_ms(&self, now: Instant) -> u64 {
         let age = now.since(self.due.dirty_since.unwrap_or(now));
         self.introduction.clock_ms(now).saturating_sub(age.as_millis() as u64)

@@ -1,28 +1,26 @@
-//! When a transaction begins.
+//! Commit scheduling: the triggers that begin a transaction.
 //!
-//! One at a time, while the lease lasts, between two entries of the journal, and only when
-//! something asks for it:
+//! One transaction runs at a time. It begins under the lease, between two journal writes, and only
+//! on one of these triggers:
 //!
-//! | what | why |
+//! | trigger | reason |
 //! |---|---|
-//! | an operation waits for one | the dirty budget is used up |
+//! | an operation waits for a commit | the dirty budget is exhausted |
 //! | a sync that the journal cannot serve | fsync, syncfs or idle sync: see [`syncs`](super::syncs) |
-//! | its half of the journal is nearly full | entries go on in the other |
-//! | a feed is read here | it is to show what was synced |
-//! | a lock is wanted back | what is dirty under it must be durable first |
-//! | half of the dirty budget is used | changes go on while the other half is written |
-//! | what was used or freed nearly fills a transaction | so that no change has to wait |
-//! | the oldest change is as old as [`MountTiming::dirty_age`](crate::client::mount::MountTiming) | a crash loses no more |
-//! | the same, but [`SPACE_AGE`], when much space is used or freed | all mounts are told so soon |
-//! | something is freed, and somebody waits for space | see [`loans`](crate::client::mount::space::loans) |
-//! | others change something, and this mount nothing | so that its number passes: see `feed` |
-//! | the mount leaves | all of it |
+//! | its half of the journal is nearly full | logging continues in the other half |
+//! | a change feed is read on this client | the feed must show what was synced |
+//! | a lock is revoked | its dirty items must be committed first |
+//! | half of the dirty budget is used | changes continue while that half is written |
+//! | the used or freed extents nearly fill a transaction | no change has to wait |
+//! | the oldest change reaches [`MountTiming::dirty_age`](crate::client::mount::MountTiming) | bounds the loss in a crash |
+//! | it reaches [`SPACE_AGE`], and much space was used or freed | other clients' statfs stays current |
+//! | blocks were freed, and a request waits for space | see [`loans`](crate::client::mount::space::loans) |
+//! | other clients commit while this one is idle | advances its sequence number: see `feed` |
+//! | the client unmounts | everything must be committed |
 //!
-//! The dirty budget is less than the limits say while the blocks that are lent for runs are in
-//! short pieces, of which a transaction can name a few: then transactions come sooner, each of
-//! what fits. So none has to wait for longer pieces, of which a fragmented volume may have none.
-//!
-//! What this module deliberately doesn't know: how one is written.
+//! A transaction has only a few runs. While the lent run blocks are in short extents, the dirty
+//! budget therefore shrinks to what fits, and transactions are more frequent. So none has to wait
+//! for longer extents, which a fragmented volume may not have.
 
 use crate::client::mount::ops::slots::Park;
 use crate::client::mount::{Life, Mount};
@@ -30,38 +28,38 @@ use crate::format::wire::ErrorCode;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How old a change may be when much space is used or freed. What others are told of the volume's
-/// free space is right within a second of the change.
+/// Maximum age of a change when much space was used or freed, so that other clients see the new
+/// free space within a second.
 const SPACE_AGE: Duration = Duration::from_millis(600);
-/// So many blocks are much: a mebibyte.
+/// Threshold for [`SPACE_AGE`], in blocks: 1 MiB.
 const SPACE_MUCH: u64 = 256;
 
-/// What makes the next transaction due.
+/// Triggers and delays of the next transaction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::client::mount) struct Due {
-    /// Since when something has been dirty.
+    /// When the oldest uncommitted change was made.
     pub(in crate::client::mount) dirty_since: Option<Instant>,
-    /// A lock waits for one.
+    /// A revoke waits for a commit.
     pub(in crate::client::mount) for_lock: bool,
-    /// None begins before this time, and none is sent again: the last attempt has failed or was
+    /// No transaction begins or is resent before this time, because the last attempt failed or was
     /// refused.
     pub(in crate::client::mount) not_before: Instant,
-    /// There was no room for one. None begins before this time, unless something is lent.
+    /// The last transaction lacked run blocks. None begins before this time, unless a loan arrives.
     pub(in crate::client::mount) room_at: Instant,
-    /// Until then others wait for what is freed.
+    /// Until this time, freed blocks are committed at once because a request waits for them.
     pub(in crate::client::mount) hurries_until: Instant,
 }
 
 impl Due {
-    /// When one may begin.
+    /// The earliest time at which a transaction may begin.
     fn begins_at(&self) -> Instant {
         self.not_before.max(self.room_at)
     }
 }
 
 impl Mount<'_> {
-    /// Takes note of what is dirty now, and of what may be. Says whether more may be than before:
-    /// `before` items were dirty then.
+    /// Updates the failure delay, the dirty age and the dirty budget. Returns true if more budget
+    /// is available than when `before` items were dirty.
     pub(in crate::client::mount) fn has_more_budget(&mut self, now: Instant, before: u32) -> bool {
         while self.transactions.poll_failure().is_some() {
             self.journal.on_failed();
@@ -73,11 +71,11 @@ impl Mount<'_> {
             self.due.dirty_since = Some(now);
         }
         let is_wider = self.narrow_dirty_budget();
-        // What has become durable counts as dirty until it has been gone through.
+        // Committed items count as dirty until the item cache has cleaned them.
         is_wider || self.items.usage().dirty_items < before
     }
 
-    /// Whether something asks for a transaction, and none has to wait.
+    /// Whether a trigger applies and no delay does.
     pub(in crate::client::mount) fn is_transaction_due(&self, now: Instant) -> bool {
         if !self.may_submit() || self.journal.is_writing() || self.due.begins_at() > now {
             return false;
@@ -110,8 +108,7 @@ impl Mount<'_> {
         self.due.dirty_since.map(|since| since.plus(age))
     }
 
-    /// When the next transaction begins, if nothing else asks for one, or a refused one is sent
-    /// again.
+    /// When the next transaction begins without a new trigger, or a refused one is resent.
     pub(in crate::client::mount) fn transaction_timeout(&self) -> Option<Instant> {
         if !self.works() || self.suspended {
             return None;

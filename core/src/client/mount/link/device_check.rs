@@ -1,24 +1,24 @@
-//! Looking whether the device is still the leader's: a mount that writes in place would destroy
-//! what has taken the volume's place.
+//! Device check: periodic verification that the device still holds the leader's volume. Otherwise
+//! the client's in-place writes would destroy whatever has replaced it.
 //!
 //! ```text
-//!   Resting --due--> the leader's quorum block --not--> the super block --not--> gone for good
-//!      ^                     | the volume's: has it        | the volume's             ^
-//!      |                     v been written?               |                          |
-//!      +------------- each block of the head <-------------+                          |
-//!                            +--another's--> the same once more --another's-----------+
+//! Idle --due--> leader's quorum block --foreign--> super block --foreign--> volume replaced
+//!  ^                    | ours: has it                  | ours                    ^
+//!  |                    v been written?                 |                         |
+//!  +------------ each block of the head <---------------+                         |
+//!                       +--foreign--> read it again --foreign---------------------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * The mount's lease ends at the latest a whole lease after a moment at which the leader was seen
-//!   to write to the mount's device: see [`proven_at`](Looks::proven_at). So whatever stands there
-//!   instead, be it a copy of the volume, is written to no longer than that.
-//! * A look that fails is no reason to wait: what can't be read can't be written either.
-//! * The mount gives up only when two readings say that the device holds something else.
-//! * Who only reads leaves the [head](crate::format::head) alone: he may be saving what is left.
-//!
-//! What this module deliberately doesn't know: whether the leader can be reached.
+//! * The lease ends at most one lease period after the leader was last seen to write to the
+//!   client's device: see [`proven_at`](Looks::proven_at). So a replacement, even a copy of the
+//!   volume, is written to for no longer than that.
+//! * A failed read does not suspend the mount: a device that cannot be read cannot be written
+//!   either.
+//! * The mount fails only after two reads show that the device holds something else.
+//! * A read-only mount does not check the [head](crate::format::head): it may be salvaging what is
+//!   left.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::client::mount::Mount;
@@ -33,60 +33,60 @@ use crate::quorum::Leader;
 use core::time::Duration;
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant, Tag};
 
-/// Looks in a lease.
+/// Checks per lease period.
 const PER_LEASE: u32 = 4;
 
-/// The looks.
+/// State of the device check.
 pub(in crate::client::mount) struct Looks<'m> {
     volume: Volume,
     tag: u64,
     period: Duration,
-    /// That of the leader that has welcomed the mount last; none before the first.
+    /// Quorum slot of the leader that last admitted the client; `None` before the first.
     slot: Option<Slot>,
-    /// The leader, and the last write of its block that was seen.
+    /// The leader's incarnation, and the sequence number last seen in its block.
     leader: Incarnation,
     seq: u64,
-    /// When the last look at it began that has shown that one.
+    /// Start of the last check that saw that sequence number.
     seen_at: Instant,
     proven_at: Instant,
-    /// When the next look begins.
+    /// When the next check begins.
     due: Instant,
     next: Next,
     head: Head,
-    /// The mount had a server when it was last judged.
+    /// The session was up at the last step.
     was_served: bool,
-    /// Ours while nothing is read.
+    /// The read buffer; `None` while a read is in flight.
     block: Option<&'m mut Block>,
-    /// When the look under way began.
+    /// When the current check began.
     began: Instant,
 }
 
-/// What is read next.
+/// The next block to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Quorum,
-    /// The quorum block is not the volume's: the super block has to say so too.
+    /// The quorum block is foreign; the super block must confirm that.
     Super,
-    /// This block of the head, which has been found another's, or not.
+    /// This block of the head. `is_doubtful` is set if its first read was foreign.
     Head {
         nth: usize,
         is_doubtful: bool,
     },
 }
 
-/// What a look has shown.
+/// The result of one read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shown {
     /// Nothing new.
     Nothing,
-    /// The leader writes here.
+    /// The leader writes to this device.
     Written,
     /// The device holds something else.
     Gone,
 }
 
 impl<'m> Looks<'m> {
-    /// Tags of its requests: this one alone.
+    /// Number of block request tags.
     pub(in crate::client::mount) const TAGS: u64 = 1;
 
     pub(in crate::client::mount) fn carve(
@@ -113,12 +113,12 @@ impl<'m> Looks<'m> {
         })
     }
 
-    /// Looks for the volume only, whoever leads it.
+    /// Starts to check only the volume's identity, without a leader.
     pub(in crate::client::mount) fn begin(&mut self, now: Instant) {
         (self.slot, self.due) = (Some(Slot::ALL[0]), now);
     }
 
-    /// A leader has welcomed the mount that was greeted at this time, and had been seen to write.
+    /// Handles admission by a leader that was seen to write, and was greeted at `greeted_at`.
     pub(in crate::client::mount) fn welcomed(
         &mut self,
         leader: Option<Leader>,
@@ -133,12 +133,12 @@ impl<'m> Looks<'m> {
         }
     }
 
-    /// The last time of which it is known that the leader has written to the device since.
+    /// The latest time after which the leader is known to have written to the device.
     pub(in crate::client::mount) fn proven_at(&self) -> Instant {
         self.proven_at
     }
 
-    /// When something is due.
+    /// When the next read is due.
     pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
         (self.slot.is_some() && self.block.is_some()).then_some(self.due)
     }
@@ -161,7 +161,9 @@ impl<'m> Looks<'m> {
     }
 
     fn handle_completion(&mut self, done: Completion<'m>, writes: bool) -> Shown {
-        let BlockOp::Read(blkno, block) = done.op else { unreachable!("it only reads") };
+        let BlockOp::Read(blkno, block) = done.op else {
+            unreachable!("the device check only reads")
+        };
         let head = |nth| match writes && nth < HEAD_BLKNOS.len() {
             true => Next::Head { nth, is_doubtful: false },
             false => Next::Quorum,
@@ -192,12 +194,12 @@ impl<'m> Looks<'m> {
         shown
     }
 
-    /// Looks at the quorum block of the leader's slot.
+    /// Examines the quorum block of the leader's slot.
     fn look_at(&mut self, block: &Block) -> Shown {
         let slot = self.slot.expect("a leader is known");
         let seq = match parse(block, &self.volume, QUORUM_BLKNO, slot) {
             Ok(Some(ballot)) if ballot.incarnation == self.leader => ballot.seq,
-            // Whoever writes there, it isn't the leader.
+            // The leader did not write this block.
             Ok(_) | Err(_) => return Shown::Nothing,
         };
         let is_written = seq != self.seq;
@@ -210,7 +212,7 @@ impl<'m> Looks<'m> {
 }
 
 impl<'m> Mount<'m> {
-    /// Takes what a look has brought.
+    /// Handles the completion of a device check's read.
     pub(in crate::client::mount) fn on_look(&mut self, now: Instant, done: Completion<'m>) {
         match self.looks.handle_completion(done, !self.config.read_only) {
             _ if self.has_ended() || is_active(Mutant::MountWithoutLook) => {}
@@ -220,22 +222,22 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// The next look, as long as there is something to look for.
+    /// The device check's next read, unless the mount has ended.
     pub(in crate::client::mount) fn poll_look(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         if self.has_ended() { None } else { self.looks.poll_request(now) }
     }
 
-    /// When the device is looked at next.
+    /// When the next device check is due.
     pub(in crate::client::mount) fn look_timeout(&self) -> Option<Instant> {
         if self.has_ended() { None } else { self.looks.poll_timeout() }
     }
 
-    /// Leaves a server that answers, and hasn't been seen to write here for a whole lease: it is
-    /// greeted again only when it is.
+    /// Disconnects from a leader that answers but has not been seen to write to this device for a
+    /// whole lease. It is greeted again only once it is.
     pub(in crate::client::mount) fn judge_leader(&mut self, now: Instant) {
         let is_served = self.way.session.is_up();
         if core::mem::replace(&mut self.looks.was_served, is_served) && !is_served {
-            // Servers look more often, and this one may have ended for what it saw.
+            // Servers check more often, and this one may have exited because its check failed.
             self.looks.due = self.looks.due.min(now);
         }
         let lease = self.config.timing.lease;

@@ -1,42 +1,40 @@
-//! The way to a server: finds who leads, connects, greets, and begins again when that fails.
+//! The leader link: finds the leader, connects, greets, and reconnects with backoff.
 //!
 //! ```text
-//!    looking --a leader is known--> connecting --connected--> greeting --welcomed--> up
-//!       ^                               |                        |                   |
-//!       +-------- after a pause --------+------------------------+-------------------+
-//!       +-------- at once, when a later term than theirs is seen to listen ----------+
+//! searching --leader known--> connecting --connected--> greeting --admitted--> up
+//!     ^                            |                        |                   |
+//!     +------ after a delay -------+------------------------+-------------------+
+//!     +------ at once, when a leader of a later term is seen to listen ---------+
 //! ```
 //!
 //! # Invariants
 //!
-//! * One connection to a leader at a time. An attempt that takes too long is given up, and should
-//!   it succeed after all, its connection is closed.
-//! * Nobody is waited for who is overtaken: an attempt, a greeting and a connection end when the
-//!   blocks show that a later term listens. The old connection is closed before the new leader is
-//!   connected to.
-//! * While a server has welcomed the mount, and is heard, no block is read. When it is in doubt,
-//!   they are read until it is heard again.
-//! * Only a leader is connected to whose block is seen to be written on this mount's device, and
-//!   it is greeted by the incarnation that stands there. So no mount of a copy is served by a
-//!   leader of the original, nor the other way round.
-//! * A leader that was tried in vain is tried again only when its block shows that it lives, and a
-//!   new one at once.
-//! * As long as there is no server, the mount knocks at all voters.
-//! * Pauses double with each failure, up to a bound, and are forgotten once a server has answered.
+//! * There is at most one connection to a leader. An attempt that times out is abandoned; if it
+//!   succeeds later, its connection is closed.
+//! * A superseded leader is never waited for: an attempt, a greeting or a connection ends when the
+//!   quorum blocks show that a later term listens. The old connection is closed before the new one
+//!   is made.
+//! * No quorum block is read while the session is up and the leader responds. While the leader is
+//!   suspect, they are read until it responds again.
+//! * The client connects only to a leader whose block it has seen change on its own device, and
+//!   greets it with the incarnation in that block. So a leader of the original volume never serves
+//!   a client of a copy, nor the reverse.
+//! * After a failed attempt, the same leader is retried only once its block shows that it is alive.
+//!   A new leader is tried at once.
+//! * While there is no session, the client sends reachability probes to all voters.
+//! * The delay doubles with each failure, up to `redial_max`, and is reset when a server answers.
 //!
-//! # Who leads on another device
+//! # Detecting a leader on another device
 //!
-//! Two things prove it of a server, without any clock:
+//! Either of two observations proves this without a clock:
 //!
-//! * It answers a knock as a leader, which it does when it has written its quorum block since; and
-//!   here that block is what it was before.
-//! * It refuses the incarnation that stands in the leader's block, which still stands there when it
-//!   is read again. A server of this device would have written its own before it was heard.
+//! * A server answers a probe as leader, which it does only after writing its quorum block since
+//!   the probe arrived; yet on this device the block is unchanged.
+//! * A server rejects the incarnation in the leader's block, and a second read still shows that
+//!   incarnation. A server on this device would have written its own before it responded.
 //!
-//! Where that is proven and nobody leads here, one of the devices is a copy of the other, and only
-//! an operator can tell which.
-//!
-//! What this module deliberately doesn't know: what is said.
+//! If so, and no leader is active on this device, one device is a copy of the other. Only an
+//! operator can tell which.
 
 use super::reach_probe::{Claim, Knocks};
 use crate::arena::{Arena, ArenaFull};
@@ -61,11 +59,11 @@ use outrider_hal::{Endpoint, Instant, StreamId};
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
     number: u32,
-    /// When it is given up.
+    /// When it times out.
     deadline: Instant,
 }
 
-/// The way to a server.
+/// The connection to the leader, and the search for one.
 pub(in crate::client::mount) struct Way<'m> {
     pub(in crate::client::mount) session: ClientSession<'m>,
     pub(in crate::client::mount) watcher: Watcher<'m>,
@@ -79,23 +77,23 @@ pub(in crate::client::mount) struct Way<'m> {
     attempts: u32,
     /// The leader that was last connected to, and its block as it was then.
     tried: Option<Leader>,
-    /// A leader that was tried, and is another than its block says; and since when that is known.
+    /// A leader that rejected the incarnation in its block, and when.
     mistaken: Option<(Leader, Instant)>,
-    /// Failures in a row.
+    /// Consecutive failures.
     failures: u32,
     dial_at: Instant,
     /// When the last greeting was sent.
     greeted_at: Instant,
-    /// Why the last server that knew the volume's key has not let the mount in.
-    turned_away: Option<ErrorCode>,
+    /// The error with which the last authenticated server refused the client.
+    admission_error: Option<ErrorCode>,
     /// Connections to be closed.
     closes: heapless::Deque<StreamId, 4>,
-    /// No server is wanted any more.
+    /// The link is shut down.
     over: bool,
 }
 
 impl<'m> Way<'m> {
-    /// Carves it. `None` says that the constants don't fit together.
+    /// Allocates the link. Returns `None` if the timeouts are inconsistent.
     pub(in crate::client::mount) fn carve(
         arena: &mut Arena<'m>,
         limits: &ClientSessionLimits,
@@ -133,41 +131,41 @@ impl<'m> Way<'m> {
             failures: 0,
             dial_at: Instant(0),
             greeted_at: Instant(0),
-            turned_away: None,
+            admission_error: None,
             closes: heapless::Deque::new(),
             over: false,
         }))
     }
 
-    /// When the greeting was sent that led to the newest welcome.
+    /// When the last greeting was sent.
     pub(in crate::client::mount) fn greeted_at(&self) -> Instant {
         self.greeted_at
     }
 
-    /// Whom that was for, as its block had it.
+    /// The leader that was last greeted, as its block described it.
     pub(in crate::client::mount) fn greeted(&self) -> Option<Leader> {
         self.tried
     }
 
-    /// Why no server has welcomed the mount, if the last that answered has said so.
+    /// The error from the last server that refused the client, if none has admitted it since.
     pub(in crate::client::mount) fn turned_away(&self) -> Option<ErrorCode> {
-        self.turned_away
+        self.admission_error
     }
 
-    /// A server has welcomed the mount: nobody else is looked for.
+    /// Handles admission by a leader: stops the search.
     pub(in crate::client::mount) fn welcomed(&mut self) {
-        self.turned_away = None;
+        self.admission_error = None;
         if self.session.is_up() {
             self.watcher.rest();
         }
     }
 
-    /// The server has answered: what failed before is forgotten.
+    /// Resets the backoff, because the server has answered.
     pub(in crate::client::mount) fn proven(&mut self) {
         self.failures = 0;
     }
 
-    /// Ends it for good.
+    /// Closes all connections and stops the search.
     pub(in crate::client::mount) fn end(&mut self) {
         self.over = true;
         self.watcher.rest();
@@ -175,20 +173,20 @@ impl<'m> Way<'m> {
         self.knocks.end();
     }
 
-    /// Connects to nobody, and goes on looking at the voters' blocks.
+    /// Makes no connections, but keeps reading the quorum blocks.
     pub(in crate::client::mount) fn only_watch(&mut self) {
         self.end();
         self.watcher.look();
     }
 
-    /// Looks for a server again, after [`end`](Self::end).
+    /// Resumes the search after [`end`](Self::end).
     pub(in crate::client::mount) fn begin_again(&mut self) {
         self.over = false;
         self.watcher.look();
     }
 
-    /// Looks for another leader while the one that has welcomed the mount is not heard, and lets go
-    /// of one that is overtaken.
+    /// Searches for another leader while the current one is unresponsive, and disconnects from a
+    /// superseded one.
     pub(in crate::client::mount) fn step(&mut self, now: Instant) {
         match self.session.doubt_at() {
             Some(at) if at <= now && !self.over => self.watcher.look(),
@@ -201,7 +199,7 @@ impl<'m> Way<'m> {
         }
     }
 
-    /// Takes what has happened to connections.
+    /// Handles a network event.
     pub(in crate::client::mount) fn handle(&mut self, now: Instant, event: &Event<'m>) {
         match *event {
             Event::Accepted(stream) => self.close(stream),
@@ -213,15 +211,15 @@ impl<'m> Way<'m> {
                 }
             }
             Event::Received { stream, len } => match self.knocks.find_mut(stream) {
-                Some(knock) => knock.received(now, stream, len),
+                Some(probe) => probe.received(now, stream, len),
                 None => self.session.received(now, stream, len),
             },
             Event::Sent { stream, len } => match self.knocks.find_mut(stream) {
-                Some(knock) => knock.sent(stream, len),
+                Some(probe) => probe.sent(stream, len),
                 None => self.session.sent(stream, len),
             },
             Event::Closed(stream) => match self.knocks.find_mut(stream) {
-                Some(knock) => knock.closed(stream),
+                Some(probe) => probe.closed(stream),
                 None => self.session.closed(stream),
             },
             Event::Completed(_) | Event::ListenFailed => {}
@@ -244,7 +242,7 @@ impl<'m> Way<'m> {
         self.session.connect(now, stream, random);
     }
 
-    /// Greets whoever is at the other end, if a server is wanted now; says whether one was.
+    /// Greets the peer of `stream` if a server is wanted now. Returns whether one was.
     #[cfg(test)]
     pub(in crate::client::mount) fn greet(&mut self, now: Instant, stream: StreamId) -> bool {
         if self.over || !self.session.is_idle() || self.dial_at > now {
@@ -257,7 +255,7 @@ impl<'m> Way<'m> {
         true
     }
 
-    /// With so many to close, the peer is left to notice by itself.
+    /// Queues a connection to be closed. If the queue is full, the peer has to time it out.
     fn close(&mut self, stream: StreamId) {
         let _ = self.closes.push_back(stream);
     }
@@ -271,11 +269,11 @@ impl<'m> Way<'m> {
         }
     }
 
-    /// A connection that has ended, and why. To be closed unless its peer has done so.
+    /// The reason why a connection has ended, if one has. Closes it unless the peer did.
     pub(in crate::client::mount) fn poll_lost(&mut self, now: Instant) -> Option<End> {
         let (stream, end) = self.session.poll_close()?;
         if let End::Refused { error, proven: true } = end {
-            self.turned_away = Some(error);
+            self.admission_error = Some(error);
         }
         let error = ErrorCode::BadMac;
         let is_mistaken =
@@ -300,7 +298,7 @@ impl<'m> Way<'m> {
         Some(end)
     }
 
-    /// The next thing to do about connections.
+    /// The next connect or close action.
     pub(in crate::client::mount) fn poll_action(&mut self, now: Instant) -> Option<Action<'m>> {
         let is_lost = !self.over && !self.session.is_up();
         let unseen = self.watcher.leader().filter(|leader| !self.watcher.has_written(leader));
@@ -328,15 +326,15 @@ impl<'m> Way<'m> {
         Some(Action::Connect { attempt: number, to: leader.endpoint })
     }
 
-    /// The leader, if it is seen to write, and has done so since it was tried.
+    /// The leader, if it is seen to write and has done so since it was last tried.
     fn next_leader(&self) -> Option<Leader> {
         let leader = self.watcher.leader().filter(|leader| self.tried != Some(*leader))?;
         let is_seen = self.watcher.has_written(&leader) || is_active(Mutant::LeaderNotSeen);
         is_seen.then_some(leader)
     }
 
-    /// Where a server leads this volume on another device, if that is proven, and nobody who can be
-    /// reached leads it on this one.
+    /// The address of a server that is proven to lead this volume on another device, if no
+    /// reachable server leads it on this one.
     pub(in crate::client::mount) fn stranger(&self) -> Option<Endpoint> {
         if self.session.is_up() {
             return None;
@@ -354,8 +352,8 @@ impl<'m> Way<'m> {
         self.knocks.claims().find(is_elsewhere).map(|claim| claim.at)
     }
 
-    /// Whether another leads now than who was connected to last, or has welcomed the mount: one
-    /// whose host is gone is not waited for.
+    /// Whether a later term leads than the one last connected to. The old leader's host may be
+    /// dead, so it is not waited for.
     fn is_overtaken(&self) -> bool {
         let tried = self.tried.map(|tried| tried.term);
         let current = if self.session.is_up() { Some(self.session.term()) } else { tried };
@@ -363,7 +361,7 @@ impl<'m> Way<'m> {
         current.is_some_and(|current| leads.is_some_and(|leads| leads > current))
     }
 
-    /// When it may be connected to: a leader that was never tried, at once.
+    /// The earliest time to connect. A leader that was never tried has no delay.
     fn dial_at(&self) -> Instant {
         let is_tried = |leader: Leader| self.tried.is_some_and(|tried| tried.term == leader.term);
         if self.watcher.leader().is_none_or(is_tried) { self.dial_at } else { Instant(0) }
@@ -372,7 +370,7 @@ impl<'m> Way<'m> {
     /// Where the next bytes received from a connection go.
     pub(in crate::client::mount) fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match self.knocks.find_mut(stream) {
-            Some(knock) => knock.recv_space(stream),
+            Some(probe) => probe.recv_space(stream),
             None => self.session.recv_space(stream),
         }
     }
@@ -380,15 +378,15 @@ impl<'m> Way<'m> {
     /// The next bytes to send on a connection.
     pub(in crate::client::mount) fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match self.knocks.find(stream) {
-            Some(knock) => knock.send_bytes(stream),
+            Some(probe) => probe.send_bytes(stream),
             None => self.session.send_bytes(stream),
         }
     }
 
-    /// When something is due although nothing happens.
+    /// The next timer.
     pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
         let idle = self.session.is_idle() && self.attempt.is_none() && !self.over;
-        // Without a leader the watcher's next completion is what happens.
+        // Without a leader, the next event is a completion of the watcher.
         let dial = (idle && self.next_leader().is_some()).then_some(self.dial_at());
         let times = [
             dial,
@@ -401,7 +399,7 @@ impl<'m> Way<'m> {
         times.into_iter().flatten().min()
     }
 
-    /// Bytes that nobody foresees.
+    /// Unpredictable bytes, derived from the secret.
     fn draw(&mut self) -> [u8; RANDOM_BYTES] {
         self.draws += 1;
         let mut hash = Blake2s256::new();

@@ -1,20 +1,10 @@
-//! What mount and server say to each other, and what of it renews the lease.
-//!
-//! # The lease
-//!
-//! A question for the root is a renewal. Its answer proves that the server heard the mount at some
-//! time after the question was made, so the lease is counted from then; if the question had to be
-//! sent again over another connection that only makes it shorter. A welcome renews it the same way,
-//! from when the greeting was sent. And it is over when the leader hasn't been seen for as long to
-//! write to the mount's device: see `looks`.
+//! Message handling: the client's requests to the leader, their answers, and the leader's requests.
 //!
 //! # Invariants
 //!
-//! * Every message is dealt with when it comes, whether anything can be sent or not: the answers
-//!   that make room to send may be behind it.
-//! * What breaks the protocol ends the connection; greeting the next term sorts things out.
-//!
-//! What this module deliberately doesn't know: connections.
+//! * Every message is handled on arrival, even if nothing can be sent: the answers that free send
+//!   capacity may be queued after it.
+//! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
 use crate::client::mount::locks::file_locks;
 use crate::client::mount::space::orphans::ASKED_MAX;
@@ -35,37 +25,37 @@ use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 use zerocopy::little_endian::U64;
 
-/// Messages taken in a step.
+/// Messages handled per step.
 const MESSAGES_PER_STEP: u32 = 64;
 
-/// What a message was.
+/// The work that remains for a message after the session's buffer is released.
 enum Taken {
-    /// An answer, which is dealt with.
+    /// An answer that needs nothing more.
     Recorded,
-    /// An answer, which brought what was asked for.
+    /// An answer to a loan request.
     Lent,
-    /// An answer, of this meaning.
+    /// An answer to a transaction; `None` for a duplicate.
     Durable(Option<Durable>),
     Root(RootNow),
     Numbers(Statfs),
     Failed(ErrorCode),
-    /// What was said about compaction was heard.
+    /// An acknowledgement of a compaction message.
     Compaction,
-    /// A request, to be answered so.
+    /// A request, and its answer.
     Answer(Answer),
-    /// News of a lock.
+    /// A lock grant, revoke or refusal.
     Told(LockTell),
 }
 
-/// What a request of the server is answered with.
+/// The answer to a request from the server.
 enum Answer {
-    /// So many blocks go back.
+    /// The number of blocks that will be returned.
     Recall(u64),
     InUse(InoSet),
     Compact(Result<(), ErrorCode>),
-    /// It was heard.
+    /// An acknowledgement.
     FileLockTell,
-    /// What is held, from this key on.
+    /// The held locks, from this key on.
     Recover(Key),
 }
 
@@ -79,7 +69,7 @@ pub(in crate::client::mount) struct RootQuestion {
 }
 
 impl<'m> Mount<'m> {
-    /// Deals with connections and messages.
+    /// Handles session events and incoming messages.
     pub(in crate::client::mount) fn step_talk(&mut self, now: Instant) {
         self.way.session.step(now);
         self.way.step(now);
@@ -109,12 +99,12 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// A server has welcomed the mount. It asks what is held, as each does in every term.
+    /// Handles admission by a leader, which will recover the held locks as in every term.
     fn on_up(&mut self, now: Instant, term: Term) {
         self.counters.greetings += 1;
         self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.life == Life::Evicted {
-            // It has no locks, and the farewell is all it says.
+            // An evicted client has no locks, and only sends its farewell.
             return self.way.welcomed();
         }
         if self.locks.handle_greeting(term, true).is_err() {
@@ -127,7 +117,7 @@ impl<'m> Mount<'m> {
         self.introduction.begin();
     }
 
-    /// The server has broken the protocol.
+    /// Disconnects after a protocol violation.
     pub(in crate::client::mount) fn break_off(&mut self) {
         self.counters.violations += 1;
         self.way.session.disconnect();
@@ -170,7 +160,7 @@ impl<'m> Mount<'m> {
         self.locks.handle_lease(now, until);
     }
 
-    /// Deals with the message at the head, if there is one; says whether to go on.
+    /// Handles the next message. Returns false if there is none.
     fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
         let taken = match self.way.session.head() {
             None => return Ok(false),
@@ -194,7 +184,7 @@ impl<'m> Mount<'m> {
                     ServerAnswer::Root(now) => Taken::Root(now),
                     ServerAnswer::Statfs(numbers) => Taken::Numbers(numbers),
                     ServerAnswer::CompactReady | ServerAnswer::Compacted => Taken::Compaction,
-                    // It says no more than that it was heard, or is to what a mount doesn't ask.
+                    // A plain acknowledgement, or an answer to a request that clients never send.
                     _ => Taken::Recorded,
                 }
             }
@@ -243,7 +233,7 @@ impl<'m> Mount<'m> {
         Ok(true)
     }
 
-    /// Answers a request that was taken.
+    /// Sends the answer to a request from the server.
     fn answer(&mut self, now: Instant, ticket: Ticket, answer: &Answer) -> Result<(), Violation> {
         let mut records = heapless::Vec::<HeldRecord, HELD_LOCKS_MAX>::new();
         let answer = match answer {
@@ -269,18 +259,17 @@ impl<'m> Mount<'m> {
                 ClientAnswer::Recover(HeldLocks::new(&records).map_err(|_| Violation)?)
             }
         };
-        // If it is stale, nobody waits for it.
+        // This fails only for a stale ticket, whose sender no longer waits.
         let _ = self.way.session.answer(ticket, &Outcome::Done(answer));
         Ok(())
     }
 
-    /// The server says something about a lock. The root that comes with a grant is known before the
-    /// grant counts.
+    /// Handles a lock message. A grant's root is recorded before the grant takes effect.
     fn on_told(&mut self, now: Instant, tell: &LockTell) -> Result<(), Violation> {
         let message = ToClient::parse(&tell.lock).map_err(|_| Violation)?;
         self.trace_lock_received(now, &message);
-        if self.ending.parting {
-            // The farewell gives back all of them.
+        if self.ending.quiescing {
+            // The farewell releases all locks.
             return Ok(());
         }
         if let Some(root) = &tell.root {
@@ -292,7 +281,7 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Takes note of a durable root.
+    /// Records a durable root.
     pub(in crate::client::mount) fn note_root(
         &mut self,
         root: &ManifestRoot,
@@ -351,18 +340,18 @@ impl<'m> Mount<'m> {
             Kind::CompactReady | Kind::Compacted => {
                 self.on_compaction_answered(now, kind, Some(error))?;
             }
-            // What never fails, and what a mount doesn't ask.
+            // These requests never fail, or clients never send them.
             _ => return Err(Violation),
         }
         Ok(())
     }
 
-    /// Asks what is to be asked.
+    /// Sends the requests that are due.
     pub(in crate::client::mount) fn step_questions(&mut self, now: Instant) {
         if !self.way.session.is_up() {
             return;
         }
-        if self.ending.parting {
+        if self.ending.quiescing {
             return;
         }
         self.send_lock_messages(now);
@@ -393,7 +382,7 @@ impl<'m> Mount<'m> {
         while self.way.session.can_request(Kind::LockAsk).is_ok() {
             let Some(message) = self.locks.poll_message(now) else { return };
             let sent = self.ask(&ClientRequest::LockAsk(message.emit()));
-            assert!(sent, "room was looked for");
+            assert!(sent, "can_request was checked");
             self.counters.lock_messages += 1;
             self.trace_lock_sent(now, &message);
         }

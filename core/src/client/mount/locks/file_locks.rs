@@ -1,13 +1,13 @@
-//! File locks of the mount's programs: between the platform, the lease and the leader.
+//! File locks: connects the file lock client to the platform, the lease and the leader.
 //!
 //! # Invariants
 //!
-//! * A lock is given to a program under the lease only. Past it a request waits, or is given up.
-//! * A request takes no slot: who waits for a lock is in nobody's way.
-//! * A close ends when its process's locks are free on all hosts; or with the connection or the
-//!   lease, if one of these ends before.
-//! * When the mount has lost what its programs had locked, it has ended: every request of theirs
-//!   fails, and so does each later one.
+//! * A lock is granted to a program only under the lease. Without it a request waits, or is
+//!   cancelled.
+//! * A lock request takes no slot, so a blocked one delays no other request.
+//! * A close completes when its process's locks are released on all hosts, or earlier if the
+//!   connection or the lease ends.
+//! * If the client loses its file locks, the mount has ended: all pending and later requests fail.
 
 use crate::client::mount::ops::slots::{Park, Say, Stage};
 use crate::client::mount::{Life, Mount};
@@ -22,9 +22,9 @@ use heapless::Vec;
 use outrider_hal::Instant;
 
 impl Mount<'_> {
-    /// A program asks for a lock of a file, or for what is in its way, or gives one up. Answered
-    /// as a request is, with [`Reply::FileLock`] for a test, after as long as it takes. It counts
-    /// against the quotas of the user who opened the file.
+    /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
+    /// time limit; a test gets [`Reply::FileLock`]. It counts against the quotas of the user that
+    /// opened the file.
     pub fn ask_file_lock(
         &mut self,
         id: RequestId,
@@ -40,7 +40,7 @@ impl Mount<'_> {
         Ok(())
     }
 
-    /// A signal has come for who waits for a lock: the answer comes soon.
+    /// Interrupts a waiting lock request. Its answer follows soon.
     pub(in crate::client::mount) fn cancel_file_lock(&mut self, id: RequestId) {
         self.file_locks.cancel(AskId(id.0), self.reaches_leader());
     }
@@ -49,15 +49,14 @@ impl Mount<'_> {
         self.way.session.is_up() && !self.suspended
     }
 
-    /// A process has closed a descriptor of a file: what it had locked of it by fcntl(2) is free.
-    /// The [`Flush`](crate::client::op::Op::Flush) that follows waits until the leader has heard.
-    /// What was locked through an open file goes with that, by its
-    /// [`Release`](crate::client::op::Op::Release).
+    /// Releases a process's fcntl(2) locks on a file, because it has closed a descriptor. The
+    /// following [`Flush`](crate::client::op::Op::Flush) waits for the leader's acknowledgement.
+    /// Locks owned by an open file end with its [`Release`](crate::client::op::Op::Release).
     pub fn close_file_locks(&mut self, ino: Ino, owner: u64) {
         self.file_locks.close(ino, owner);
     }
 
-    /// The next answer to a program that has asked for a lock.
+    /// The next answer to a lock request.
     pub(in crate::client::mount) fn poll_file_lock(
         &mut self,
     ) -> Option<(RequestId, Result<Reply, OpError>)> {
@@ -80,14 +79,13 @@ impl Mount<'_> {
         Some((RequestId(id), result))
     }
 
-    /// Whether the last leader that has welcomed the mount knows file locks. Without that, programs
-    /// get no new ones.
+    /// Whether the last leader supports file locks. Otherwise programs get no new ones.
     #[must_use]
     pub fn has_file_locks(&self) -> bool {
         self.way.session.has(FEATURE_FILE_LOCKS)
     }
 
-    /// Another leader has welcomed the mount.
+    /// Starts file lock recovery with a new leader.
     pub(in crate::client::mount) fn begin_file_locks(&mut self) {
         let tables = match self.has_file_locks() {
             false => Tables::None,
@@ -97,7 +95,7 @@ impl Mount<'_> {
         self.file_locks.handle_leader(tables);
     }
 
-    /// Decides what the mount can decide alone, and lets closes end.
+    /// Makes the decisions that need no leader, and completes closes.
     pub(in crate::client::mount) fn step_file_locks(&mut self, now: Instant) {
         if !self.file_locks.is_idle() {
             self.file_locks.handle_time(now);
@@ -117,7 +115,7 @@ impl Mount<'_> {
                 if self.file_locks.has_closed(*closing, self.reaches_leader()))
         }) {
             if self.suspended && !self.has_ended() {
-                // It would wait for the next lease, and has nothing to tell that rests on one.
+                // Do not wait for the next lease: this reply does not depend on one.
                 self.slots.body(at).unleased = true;
                 self.say(at, Say::Done(Ok(Reply::Empty)));
             } else {
@@ -126,7 +124,7 @@ impl Mount<'_> {
         }
     }
 
-    /// Says what is to be said of file locks, all that was said before being answered.
+    /// Sends the next batch of file lock messages, once the previous one is answered.
     pub(in crate::client::mount) fn send_file_locks(&mut self) {
         if self.file_locks.is_idle() || self.way.session.can_request(Kind::FileLocks).is_err() {
             return;
@@ -136,18 +134,18 @@ impl Mount<'_> {
             batch.iter().map(Message::emit).collect();
         if let Ok(list) = FileLockList::new(&records) {
             let sent = self.way.session.request(&ClientRequest::FileLocks(list));
-            assert!(sent.is_ok(), "room was looked for");
+            assert!(sent.is_ok(), "can_request was checked");
             self.counters.file_lock_messages += 1;
         }
     }
 }
 
-/// Takes what the leader says.
+/// Applies the leader's file lock messages.
 pub(in crate::client::mount) fn hear(
     locks: &mut FileLockClient<'_>,
-    told: &FileLockList<'_>,
+    list: &FileLockList<'_>,
 ) -> Result<(), Violation> {
-    for record in told.records() {
+    for record in list.records() {
         locks.handle(&Message::parse(record).map_err(|_| Violation)?)?;
     }
     Ok(())

@@ -1,24 +1,24 @@
-//! What the kernel may believe of an answer, and what it is to forget.
+//! Kernel cache coherence: the TTLs of replies, and ESTALE retries that avoid invalidation
+//! deadlocks.
 //!
 //! # Invariants
 //!
-//! * What may be believed was read in the run that made the answer, under locks that are held when
-//!   that run ends: a name under the lock of its directory, attributes under that of their inode.
-//! * An answer that was made before a recall, or before the lease was over, and is heard after it,
-//!   is believed in nothing.
-//! * Attributes for which a lock was waited for hold for no time. They may have been asked for
-//!   before the last recall: then the kernel leaves those that it has, and another recall before it
-//!   has asked again would have it leave them once more, when they are out of date.
-//! * The kernel forgets a name when nobody changes names in its directory; and who is about to may
-//!   wait for a lock that another mount gives back only when its kernel has forgotten something,
-//!   for which it waits in the same way. So who would change names in a directory, waits for a lock
-//!   and has changed nothing is turned back while names there are recalled. Linux then walks the
-//!   path again and repeats the call, once: so no thread is turned back again before a call of its
-//!   that changes names has ended. Its walk, which has no directory locked yet, waits for the end
-//!   of the recall: the kernel forgets one name at a time, and would let it in between two.
-//! * What the forgetting of pages waits for finds a slot, though all others wait for their lock.
-//!
-//! What this module deliberately doesn't know: how the kernel is made to forget.
+//! * Data with a TTL was read in the attempt that built the reply, under locks that are held when
+//!   the attempt ends: a dentry under its directory's lock, attributes under their inode's.
+//! * A reply that is built before an invalidation or a lease expiry, and delivered after it, has no
+//!   TTL.
+//! * Attributes get no TTL if their request waited for a lock. The request may predate the last
+//!   invalidation; the kernel then keeps its existing attributes. After a second invalidation
+//!   before its next request it would keep them again, when they are stale.
+//! * Invalidating a dentry needs the directory's inode lock. A thread that holds it to change names
+//!   may wait for a cluster lock, whose holder waits for an invalidation in the same way. So while
+//!   a directory's dentries are being invalidated, an operation that would change names in it,
+//!   waits for a lock and has changed nothing fails with ESTALE. Linux then walks the path again
+//!   and repeats the call, but only once: so a thread gets no second ESTALE until one of its
+//!   name-changing calls has ended. Its path walk, which holds no directory lock yet, waits for the
+//!   invalidation to end. Otherwise it could take the directory lock between two dentries.
+//! * A request that a page invalidation waits for gets a slot, even if all others wait for their
+//!   locks.
 
 use crate::client::acl::AclKind;
 use crate::client::fs::Context;
@@ -34,13 +34,13 @@ use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::Instant;
 
-/// Whoever hasn't repeated his call by then won't.
+/// A thread that has not retried its call within this time never will.
 const REPEATED_IN: Duration = Duration::from_secs(60);
 
 /// The directories in which an operation changes names.
 type Dirs = [Option<Ino>; 2];
 
-/// Threads that were turned back.
+/// Threads whose call failed with ESTALE, and that have used their one retry.
 #[derive(Debug, Default)]
 pub(in crate::client::mount) struct TurnedBack(Deque<Turned, 64>);
 
@@ -48,17 +48,17 @@ pub(in crate::client::mount) struct TurnedBack(Deque<Turned, 64>);
 struct Turned {
     pid: u32,
     at: Instant,
-    /// From where, until it has asked for something again.
+    /// The call's directories, until the thread's next request.
     from: Option<Dirs>,
 }
 
 impl TurnedBack {
     fn has(&self, pid: u32) -> bool {
-        self.0.iter().any(|turned| turned.pid == pid)
+        self.0.iter().any(|retry| retry.pid == pid)
     }
 
     fn forget_old(&mut self, now: Instant) {
-        while self.0.front().is_some_and(|turned| turned.at.plus(REPEATED_IN) <= now) {
+        while self.0.front().is_some_and(|retry| retry.at.plus(REPEATED_IN) <= now) {
             self.0.pop_front();
         }
     }
@@ -69,8 +69,8 @@ fn is_recalled(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
 }
 
 impl Mount<'_> {
-    /// Whether pages may not be forgotten before this has ended: it writes some, or the kernel
-    /// writes none meanwhile. It doesn't wait for its inode's lock.
+    /// Whether a page invalidation may wait for this operation: it writes pages back, or the kernel
+    /// blocks write-back during it. It never waits for its inode's lock.
     pub(in crate::client::mount) fn frees_pages(&self, op: &Op) -> bool {
         let ino = match op {
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => ino,
@@ -80,7 +80,8 @@ impl Mount<'_> {
         self.locks.has_stores(&LockName::inode(*ino)) && !is_active(Mutant::NoSlotForPages)
     }
 
-    /// Turns back whom a recall would wait for, though he may be waiting for it.
+    /// Fails with ESTALE the operations that an invalidation would wait for, and that may in turn
+    /// wait for it.
     pub(in crate::client::mount) fn turn_back(&mut self, now: Instant) {
         self.turned_back.forget_old(now);
         let locks = &self.locks;
@@ -93,16 +94,16 @@ impl Mount<'_> {
             && let Some(at) = self.slots.waits_for_lock(|body| self.is_in_way(now, body))
         {
             let request = &self.slots.body(at).request;
-            let turned =
+            let retry =
                 Turned { pid: request.caller.pid, at: now, from: Some(request.op.changed_dirs()) };
             let mut cx = context!(self, now, at as u32);
             self.fs.give_up(&mut cx, &mut self.slots.body(at).task);
             self.finish(at, Err(OpError::Stale));
-            self.turned_back.0.push_back(turned).expect("there is room");
+            self.turned_back.0.push_back(retry).expect("the queue is not full");
         }
     }
 
-    /// A request has come. It waits if it begins the walk of a thread that was turned back.
+    /// Parks a new request if it starts the path walk of an ESTALE retry.
     pub(in crate::client::mount) fn hold_back(&mut self, at: usize) {
         let Body { request, task, .. } = self.slots.body(at);
         let pid = request.caller.pid;
@@ -110,8 +111,8 @@ impl Mount<'_> {
             task.mark_first_attempt();
         }
         let walks = matches!(request.op, Op::Getattr { .. } | Op::Lookup { .. });
-        let turned = self.turned_back.0.iter_mut().find(|at| at.pid == request.caller.pid);
-        if let Some(dirs) = turned.and_then(|turned| turned.from.take())
+        let retry = self.turned_back.0.iter_mut().find(|at| at.pid == request.caller.pid);
+        if let Some(dirs) = retry.and_then(|retry| retry.from.take())
             && walks
             && !is_active(Mutant::RepeatedInRecall)
         {
@@ -119,7 +120,7 @@ impl Mount<'_> {
         }
     }
 
-    /// The thread whose kernel repeats a call that changes names, after this result.
+    /// The thread whose name-changing call the kernel will retry after this result.
     pub(in crate::client::mount) fn retrier(
         &mut self,
         at: usize,
@@ -136,7 +137,7 @@ impl Mount<'_> {
         let _ = self.turned_back.0.push_back(Turned { pid, at: now, from: None });
     }
 
-    /// This operation is over. If it was repeated, its thread may be turned back again.
+    /// Handles a finished operation. If it was a retry, its thread may get ESTALE again.
     pub(in crate::client::mount) fn note_repeated(&mut self, at: usize) {
         let Mount { turned_back, slots, .. } = self;
         if turned_back.0.is_empty() {
@@ -145,7 +146,7 @@ impl Mount<'_> {
         let request = &slots.body(at).request;
         // A repeated CREATE whose name exists by now arrives as OPEN.
         if request.op.changed_dirs() != [None; 2] || matches!(request.op, Op::Open { .. }) {
-            turned_back.0.retain(|turned| turned.pid != request.caller.pid);
+            turned_back.0.retain(|retry| retry.pid != request.caller.pid);
         }
     }
 
@@ -154,34 +155,34 @@ impl Mount<'_> {
             && is_recalled(&self.locks, now, &body.request.op.changed_dirs())
             && body.task.ending(&body.request.op, false) == Some(Err(OpError::Interrupted))
             // Threads that the platform cannot identify share pid 0, so one of them could be
-            // refused twice. The recall then waits for the TTL instead.
+            // refused twice. The invalidation then waits for the TTL instead.
             && body.request.caller.pid != 0
             && !self.turned_back.has(body.request.caller.pid)
     }
 
-    /// What the kernel is to forget, all that it was told under a lock. To be asked for whenever
-    /// [`poll_answer`](Self::poll_answer) is, and after it.
+    /// The next invalidation of the kernel's caches under a lock. Poll it after each
+    /// [`poll_answer`](Self::poll_answer).
     pub fn poll_recall(&mut self) -> Option<Recall> {
         self.locks.poll_recall().inspect(|recall| self.trace_invalidation_started(recall))
     }
 
-    /// Every thread that was told something of that has heard it.
+    /// Reports that all threads have applied the replies that this invalidation covers.
     pub fn heard(&mut self, now: Instant, recall: &Recall) {
         self.locks.heard(now, recall);
     }
 
-    /// The kernel has forgotten that.
+    /// Completes an invalidation.
     pub fn forgotten(&mut self, now: Instant, recall: &Recall) {
         self.trace_invalidation_finished(now, recall);
         self.locks.forgotten(now, recall);
     }
 
-    /// The kernel has forgotten everything, since nothing is mounted any more.
+    /// Reports that the kernel caches nothing, because the file system is unmounted.
     pub fn all_forgotten(&mut self, now: Instant) {
         self.locks.all_forgotten(now);
     }
 
-    /// What may be believed of this result of a run that has just ended.
+    /// The TTLs for the result of the attempt that has just ended.
     pub(in crate::client::mount) fn valid(
         &mut self,
         now: Instant,
@@ -202,7 +203,7 @@ impl Mount<'_> {
                 Ok(Reply::Entry(attr)),
             ) => (may(*dir), may(attr.ino)),
             (Op::Lookup { dir, .. }, Err(OpError::NotFound)) => (may(*dir), Duration::ZERO),
-            // What it has truncated may have lost its name meanwhile.
+            // The file that it has truncated may have been unlinked meanwhile.
             (Op::Create { .. }, Ok(Reply::Created(attr, _))) if body.task.has_resized() => {
                 (Duration::ZERO, may(attr.ino))
             }

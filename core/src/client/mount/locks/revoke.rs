@@ -1,9 +1,7 @@
-//! Gives locks back: what is dirty under them is made durable, and what is cached is dropped.
+//! Lock revocation: commits dirty items under the lock, then drops cached ones.
 //!
-//! What the kernel believes it has forgotten before: the lock client waits for that, or until its
-//! time is over (`beliefs`).
-//!
-//! What this module deliberately doesn't know: when a lock is to be given back.
+//! The lock client requests the drop only after the kernel's caches have been invalidated, or their
+//! TTL has expired: see [`kernel_cache`](super::kernel_cache).
 
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
@@ -13,11 +11,11 @@ use crate::lock::{LockName, Mode};
 use crate::node::More;
 use outrider_hal::Instant;
 
-/// Items dropped in a step.
+/// Items dropped per step.
 const DROPS_PER_STEP: u32 = 256;
 
 impl Mount<'_> {
-    /// Goes on giving locks back, one dropping at a time.
+    /// Carries out the lock client's actions, dropping one lock's items at a time.
     pub(in crate::client::mount) fn step_locks(&mut self, now: Instant) -> More {
         self.locks.handle_timeout(now);
         loop {

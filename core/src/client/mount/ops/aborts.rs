@@ -1,4 +1,4 @@
-//! Operations that end before they are over: for a signal, for an error, or with the mount.
+//! Aborting operations: on a signal, on an error, or when the mount ends.
 
 use super::slots::{Park, Say, Stage};
 use crate::client::fs::Context;
@@ -7,21 +7,21 @@ use crate::client::op::OpError;
 use crate::lock::client::{Class, OpId};
 use outrider_hal::Instant;
 
-/// Times that something must fail to be read until an operation that has changed something ends.
+/// Read failures after which an operation is aborted even though it has made changes.
 const FAILURES_MAX: u8 = 5;
 
 impl Mount<'_> {
-    /// Ends what a signal has met, and what is not over in time: also without a lease or a server,
-    /// as these may not come back.
+    /// Aborts interrupted requests whose delay has expired. This needs no lease or server, since
+    /// neither may return.
     pub(in crate::client::mount) fn step_signals(&mut self, now: Instant) {
-        let hopeless = !self.may_submit();
+        let is_stalled = !self.may_submit();
         while let Some(at) =
-            self.slots.overdue(now, |body| body.task.ending(&body.request.op, hopeless).is_some())
+            self.slots.overdue(now, |body| body.task.ending(&body.request.op, is_stalled).is_some())
         {
             let mut cx = context!(self, now, at as u32);
             let body = self.slots.body(at);
-            let ending = body.task.ending(&body.request.op, hopeless);
-            let result = ending.expect("that was looked at");
+            let ending = body.task.ending(&body.request.op, is_stalled);
+            let result = ending.expect("overdue checked this");
             self.fs.give_up(&mut cx, &mut body.task);
             body.unleased = true;
             self.wake_busy(at, None);
@@ -29,8 +29,9 @@ impl Mount<'_> {
         }
     }
 
-    /// Ends an operation with this error if it has changed nothing; else it is tried again later,
-    /// and ends where it is if that doesn't help: as after a crash, which each change allows for.
+    /// Fails an operation if it has changed nothing. Otherwise it is retried later, and abandoned
+    /// midway if that keeps failing. Each of its changes is crash-safe, so the result is
+    /// consistent.
     pub(in crate::client::mount) fn fail(&mut self, now: Instant, at: usize, error: OpError) {
         let mut cx = context!(self, now, at as u32);
         let body = self.slots.body(at);
@@ -43,8 +44,8 @@ impl Mount<'_> {
         self.finish(at, Err(error));
     }
 
-    /// Ends all operations with an error, but those that the platform or the device has a part in:
-    /// these end when they come back.
+    /// Fails all operations, except those with platform or device I/O in flight, which end on its
+    /// completion.
     pub(in crate::client::mount) fn fail_all(&mut self, now: Instant) {
         self.zeroing.abandon();
         self.end_zeroing();

@@ -1,37 +1,35 @@
-//! Feeds of changes: which inodes changed since when, as far as that can't become untrue.
+//! Change feeds: the inodes that changed in a range of stable sequence numbers.
 //!
-//! # How a page of a feed is made
+//! # Reading a page
 //!
-//! Servers tell up to which number a feed is *stable*: nothing that is still to become durable
-//! bears that number, or an earlier one. They tell it together with a root that has all that does.
-//! So a page of what is stable is read from the newest root, beside the item cache and without
-//! locks: a lock could only show what isn't stable, and to get it all others would have to make
-//! theirs durable. The page is one window of one read, which takes its turn with fills.
+//! The server reports the *stable* sequence number: no uncommitted change has that number or a
+//! lower one. It comes with a root that contains all such changes. So a page is read from the
+//! newest root, bypassing the item cache and taking no locks: a lock could only reveal unstable
+//! changes, and would force all other clients to commit. A page is one window of one read, which
+//! shares the reader with fills.
 //!
-//! The server is asked for its root first, once for each page, after the page was asked for. So a
-//! page is never older than one that ended before on another mount: what has left a feed, because
-//! its inode changed again, doesn't come back.
-//! Before that, what was synced on this mount and stands in its journal only is sent.
+//! For each page the client first requests a new root. So a page is never older than one that
+//! completed earlier on another client, and an entry that has left a feed because its inode changed
+//! again does not reappear. Before that, the client commits any synced changes that are only in its
+//! journal.
 //!
-//! # How feeds get on
+//! # Advancing the feeds
 //!
-//! What is stable ends before the first number that any mount may still use. So a mount that
-//! changes nothing must let its number pass: while the manifest changes, it sends a transaction of
-//! nothing, first after [`MountTiming::pass`](crate::client::mount::MountTiming). As long as the manifest is
-//! another in each answer, the pause doubles, [`DOUBLINGS_MAX`] times: a mount that looks on is not
-//! to cost a server as much as one that works, and nobody waits for a number to be stable but
-//! readers of feeds, who are behind by two pauses at the most.
+//! The stable number stays below the first number that any client may still use. So an idle client
+//! must advance its number: while the manifest keeps changing, it sends empty transactions, the
+//! first after [a base interval](crate::client::mount::MountTiming). While each answer has a new
+//! manifest, the interval doubles, up to [`DOUBLINGS_MAX`] times. An idle client should cost the
+//! server less than a busy one, and only feed readers wait for stability; they lag by at most two
+//! intervals.
 //!
-//! A mount is at rest when the manifest was the same in [`CALM`] answers in a row. The number that
-//! the second of them opened is above all that any change bears in that manifest, and the third has
-//! closed it. A transaction of nothing changes no manifest, so all mounts come to rest together.
+//! A client stops after [`CALM`] consecutive answers with the same manifest. The second of them
+//! opened a number above every change in that manifest, and the third closed it. An empty
+//! transaction does not change the manifest, so all clients stop together.
 //!
 //! # Invariants
 //!
-//! * The range that is read ends with a number that was stable before the read began.
-//! * At most one read at a time. Who waits for it has asked first.
-//!
-//! What this module deliberately doesn't know: how numbers become stable.
+//! * The range that is read ends at a number that was stable before the read began.
+//! * At most one read is in progress, and waiting requests are served in arrival order.
 
 use super::slots::{Park, Stage};
 use crate::client::items::Range;
@@ -45,30 +43,30 @@ use crate::format::wire::message::ManifestRoot;
 use crate::format::{BlockNo, CommitNo, Ino, Seq};
 use outrider_hal::Instant;
 
-/// Answers with the same manifest after which nothing has to pass.
+/// Consecutive answers with the same manifest after which empty transactions stop.
 const CALM: u8 = 3;
-/// How often the pause between two transactions of nothing doubles.
+/// Maximum doublings of the interval between empty transactions.
 const DOUBLINGS_MAX: u8 = 2;
 
-/// What is known of changes.
+/// State of the change feeds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::client::mount) struct Changes {
-    /// Questions for a root so far, and which of them was answered last.
+    /// Number of root requests sent, and the last one answered.
     questions: u64,
     answered: u64,
     /// Changes up to this number are all in the newest root.
     stable: Seq,
-    /// The request that the reader is at work for, and where its page ends at the latest.
+    /// The slot of the request that the reader is serving, and the bounds of its page.
     reading: Option<(usize, Reading)>,
     /// The newest root, and its manifest.
     root: CommitNo,
     manifest: (BlockNo, u64),
-    /// Answers that told of this manifest, one after the other.
+    /// Consecutive answers with this manifest.
     calm: u8,
-    /// When the last transaction began, and whether it was one of nothing.
+    /// When the last transaction began, and whether it was empty.
     last: Instant,
     was_empty: bool,
-    /// How often the pause has doubled.
+    /// How often the interval has doubled.
     doublings: u8,
 }
 
@@ -79,28 +77,28 @@ struct Reading {
 }
 
 impl Changes {
-    /// Takes note of what is stable, under a root that is known.
+    /// Records a stable number, whose root is already known.
     pub(in crate::client::mount) fn learn(&mut self, stable: Seq) {
-        // Who was told it first says nothing: it stays true.
+        // The order of arrival is irrelevant: a stable number stays stable.
         self.stable = self.stable.max(stable);
     }
 
-    /// What is stable.
+    /// The stable sequence number.
     pub(in crate::client::mount) fn stable(&self) -> Seq {
         self.stable
     }
 
-    /// A server is asked for its root.
+    /// Records that a root request was sent.
     pub(in crate::client::mount) fn asked(&mut self) {
         self.questions += 1;
     }
 
-    /// It has answered; the root is noted.
+    /// Records its answer, after the root has been noted.
     pub(in crate::client::mount) fn answered(&mut self) {
         self.answered = self.questions;
     }
 
-    /// Takes note of a root.
+    /// Records a root.
     pub(in crate::client::mount) fn note_root(&mut self, root: &ManifestRoot) {
         if root.commit < self.root {
             return;
@@ -112,12 +110,12 @@ impl Changes {
         }
     }
 
-    /// A transaction begins, of nothing or not.
+    /// Records the start of a transaction.
     pub(in crate::client::mount) fn passes(&mut self, now: Instant, is_empty: bool) {
         (self.last, self.was_empty) = (now, is_empty);
     }
 
-    /// A transaction was answered, with this root, which is noted.
+    /// Records a commit, after its root has been noted.
     pub(in crate::client::mount) fn passed(&mut self, root: &ManifestRoot) {
         if (root.blkno, root.seq) == self.manifest {
             self.calm = self.calm.saturating_add(1);
@@ -130,14 +128,14 @@ impl Changes {
 }
 
 impl Mount<'_> {
-    /// When a transaction of nothing is due, if nothing has changed here until then.
+    /// When an empty transaction is due, if this client stays idle.
     pub(in crate::client::mount) fn pass_time(&self) -> Option<Instant> {
         let waits = self.life == Life::Mounted && self.feed.calm < CALM && self.frozen.is_none();
         let pause = self.config.timing.pass.saturating_mul(1 << self.feed.doublings);
         (waits && self.items.usage().dirty_items == 0).then(|| self.feed.last.plus(pause))
     }
 
-    /// Begins a walk: it waits for a root that has all that was synced here.
+    /// Begins a feed walk. It waits for a root that contains all of this client's synced changes.
     pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
         let park = self.walk_waits_for(self.journal.synced().data);
         let request = &mut self.slots.body(at).request;
@@ -150,7 +148,7 @@ impl Mount<'_> {
         }
     }
 
-    /// What a walk waits for that is to show so many edits of this mount.
+    /// The wait of a walk that must show the first `edits` edits of this client.
     fn walk_waits_for(&self, edits: u64) -> Park {
         match edits > self.journal.recorded() {
             true => Park::Recorded { edits },
@@ -158,7 +156,7 @@ impl Mount<'_> {
         }
     }
 
-    /// A transaction is recorded: walks go on that have waited for it.
+    /// Resumes the walks that waited for a commit.
     pub(in crate::client::mount) fn resume_walks(&mut self) {
         let recorded = self.journal.recorded();
         let is_recorded =
@@ -168,13 +166,13 @@ impl Mount<'_> {
         }
     }
 
-    /// Whether a walk waits for a root that nobody has asked for yet.
+    /// Whether a walk waits for a root that has not been requested yet.
     pub(in crate::client::mount) fn wants_feed(&self) -> bool {
         let asked = self.feed.questions;
         self.slots.waits(|park| matches!(park, Park::Feed { question } if *question > asked))
     }
 
-    /// Has the reader look for the next page that is waited for.
+    /// Starts the read of the next awaited page.
     pub(in crate::client::mount) fn step_feed(&mut self) {
         let Changes { answered, stable, .. } = self.feed;
         let is_answered =
@@ -188,7 +186,7 @@ impl Mount<'_> {
             };
             let (feed, first, last) = (*feed, *first, (*last).min(end(stable)));
             if first > last {
-                let writer = PageWriter::new(lent.buf).expect("it was there before");
+                let writer = PageWriter::new(lent.buf).expect("run_walk checked the buffer");
                 lent.len = writer.finish(stable, last, true);
                 self.finish(at, Ok(Reply::Bytes));
                 continue;
@@ -202,7 +200,7 @@ impl Mount<'_> {
         }
     }
 
-    /// The reader has read a part of a feed, or can't.
+    /// Handles the result of a feed read.
     pub(in crate::client::mount) fn on_scanned(&mut self, result: Result<(), Error>) {
         let reading = self.feed.reading.take();
         let waits = |at: &usize| self.slots.stage(*at) == Stage::Parked(Park::Reading);
@@ -216,7 +214,7 @@ impl Mount<'_> {
         self.step_feed();
     }
 
-    /// Puts what was read into a page.
+    /// Copies the entries that were read into the request's page.
     fn show(&mut self, at: usize, reading: &Reading) {
         let request = &mut self.slots.body(at).request;
         let (Op::Query(Query::Walk { first, .. }), Some(lent)) =
@@ -259,8 +257,8 @@ fn key(feed: Feed, at: Position) -> Key {
     }
 }
 
-/// Where a key stands that is between two of a feed. It may be no entry's: what is told of keys up
-/// to it is told of its position, too.
+/// The position of a key within a feed's range. The key need not be an entry's: a scan that is
+/// complete up to the key is also complete up to its position.
 fn position(key: &KeyBytes) -> Position {
     let Key { second, third, .. } = Key::from(*key);
     Position { seq: Seq(second), ino: Ino(third) }

@@ -1,4 +1,5 @@
-//! Has the reader bring what operations wait for.
+//! Item cache fills: passes cache misses to the reader, and wakes the operations that wait for
+//! them.
 
 use super::slots::{Park, Stage};
 use crate::client::mount::Mount;
@@ -7,11 +8,11 @@ use crate::client::reader::ReaderEvent;
 use crate::node::More;
 use outrider_hal::Instant;
 
-/// Runs, leaves of the manifest or handfuls of items that the reader looks at in a step.
+/// The reader's work per step, in runs, manifest leaves or small batches of items.
 const READER_BUDGET: u32 = 64;
 
 impl Mount<'_> {
-    /// Has the reader bring what operations wait for, and runs them when it is there.
+    /// Starts the fills that operations wait for, steps the reader and handles its events.
     pub(in crate::client::mount) fn step_fills(&mut self, now: Instant) -> More {
         while let Some(at) =
             self.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))

@@ -1,27 +1,27 @@
-//! The operations in progress: requests of the platform, and deletions of unused inodes.
+//! The operations in progress: requests from the platform, and deletions of unused inodes.
 //!
 //! ```text
-//!            begin             run: waits             woken
-//!    Free ---------> Ready <--------------> Parked ---------> Ready
-//!     ^                |
-//!     |                | run: over, or the platform's turn
-//!     |                v                                 resumed
-//!     +----- Said (an answer to be taken) ---> Away -------------------> Ready
-//!             over                        moving data, asking
+//!         begin            attempt waits           woken
+//! Free ---------> Ready <--------------> Parked ---------> Ready
+//!  ^                |
+//!  |                | attempt finishes, or needs the platform
+//!  |                v                                   resumed
+//!  +---------- Answering (not yet polled) ---> Away -------------------> Ready
+//!    finished                      transfer or permission check
 //! ```
 //!
-//! There are many slots, but only a few operations are *active*: from a run until they end, or
-//! until they wait for a lock, for another operation or for the server. Only active operations use
-//! the device and the platform's buffers for file data.
+//! There are many slots, but only a few operations are *active*: from an attempt until they end, or
+//! until they wait for a lock, another operation or the server. Only active operations use the
+//! device and the platform's buffers for file data.
 //!
 //! # Invariants
 //!
 //! * An active operation waits only for this host, so operations that wait for other hosts delay
 //!   no others, however many they are.
-//! * The oldest operation that can run runs first, and those that wait for one thing get it in the
-//!   order in which they came.
-//! * No query looks at the operations that wait for a lock, for an inode or for a commit: each
-//!   [`Park`] without parameters has a queue of its own.
+//! * The oldest runnable operation runs first, and waiters for the same thing get it in arrival
+//!   order.
+//! * No query scans the operations that wait for a lock, an inode or a commit: each [`Park`]
+//!   without parameters has its own queue.
 //! * One user cannot take all slots: see [`Quota`].
 
 use crate::arena::{Arena, ArenaFull, LazyVec};
@@ -40,10 +40,10 @@ use crate::quota::{Limit, LimitLog, LimitReached, Quota};
 use core::ops::RangeInclusive;
 use outrider_hal::Instant;
 
-/// What a parked operation waits for.
+/// The event that a parked operation waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::client::mount) enum Park {
-    /// A fill; and whether the reader has taken it.
+    /// An item cache fill; `asked` once the reader has accepted it.
     Fill { at: Key, range: Range, asked: bool },
     /// A transaction to become durable.
     Durable,
@@ -53,29 +53,29 @@ pub(in crate::client::mount) enum Park {
     Snapshot,
     /// A lock.
     Lock,
-    /// The kernel to have forgotten the names in these directories.
+    /// The invalidation of the dentries in these directories.
     Recall([Option<Ino>; 2]),
-    /// The leader to hear that locks of a file have ended with a close.
+    /// The leader's acknowledgement that a close has released file locks.
     Closing(Closing),
     /// Another operation to release an inode: see [`Slots::park_busy`].
     Busy,
-    /// Numbers for inodes.
+    /// Inode numbers.
     Inos,
     /// Blocks for file data.
     Blocks,
-    /// Newer numbers of the volume.
+    /// Fresh statfs figures.
     Statfs,
-    /// These to say that so many blocks are free; until this time.
+    /// Statfs figures that show `blocks` free blocks, at most until `until`.
     Space { blocks: u64, until: Instant },
-    /// Bytes being set to zero on the device.
+    /// The zeroing of part of a block.
     Zeroing,
-    /// A server to have so many edits, which only the journal has, and then what follows.
+    /// The commit of `edits` edits that are only in the journal, before a feed walk.
     Recorded { edits: u64 },
-    /// The answer to this question for a root, and then part of a feed of changes.
+    /// The answer to this root request, and then the read of a feed page.
     Feed { question: u64 },
-    /// That part, which the reader is at.
+    /// The read of a feed page, which is in progress.
     Reading,
-    /// This time: then it is tried again.
+    /// A retry at this time.
     Until(Instant),
 }
 
@@ -104,21 +104,21 @@ impl Park {
     }
 }
 
-/// Where a slot is in its life.
+/// The state of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::client::mount) enum Stage {
     Free,
     Ready,
     Parked(Park),
-    /// There is something to say to the platform: [`Body::say`].
+    /// An answer for the platform is pending in [`Body::say`].
     Said,
-    /// The platform moves data.
+    /// The platform is transferring data.
     Moving,
-    /// The platform answers a question about the caller.
+    /// The platform is checking the caller's permissions.
     Asking,
 }
 
-/// What is to be said to the platform.
+/// An answer that the platform has not polled yet.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
 pub(in crate::client::mount) enum Say {
@@ -130,9 +130,9 @@ pub(in crate::client::mount) enum Say {
 /// Whether a signal has interrupted a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Signal {
-    /// Its time is up: it ends as soon as it can.
+    /// Its delay has expired: it ends as soon as it can.
     Over,
-    /// It may go on until this time.
+    /// It may continue until this time.
     Due(Instant),
 }
 
@@ -159,7 +159,7 @@ enum Queue {
     /// Ready, but not active yet.
     Backlog,
     Said,
-    /// Moving or asking.
+    /// Waiting for the platform.
     Away,
     /// Parked for this reason of [`QUEUED`].
     Parked(u8),
@@ -234,7 +234,7 @@ fn group_of(queue: Queue, group: u64, age: u64) -> RangeInclusive<Lookup> {
     Lookup::Queue(queue, group, age)..=Lookup::Queue(queue, group, u64::MAX)
 }
 
-/// The queues for the reasons of this sort.
+/// The queues of the wait reasons that match `sort`.
 fn queues_of(sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = Queue> {
     (0..QUEUED.len()).filter(move |at| sort(&QUEUED[*at])).map(|at| Queue::Parked(at as u8))
 }
@@ -246,16 +246,16 @@ pub(in crate::client::mount) struct Body<'m> {
     pub(in crate::client::mount) request: Request<&'m mut [u8]>,
     pub(in crate::client::mount) task: Task,
     pub(in crate::client::mount) say: Option<Say>,
-    /// What it says rests on no lease: it was ended for a signal, or tells what is under no lock.
+    /// Its answer needs no lease: it was interrupted, or returns data that no lock covers.
     pub(in crate::client::mount) unleased: bool,
-    /// What may be believed of what it says.
+    /// The TTLs of its reply.
     pub(in crate::client::mount) valid: Valid,
     pub(in crate::client::mount) has_awaited_lock: bool,
-    /// What is deleted, if it is a deletion.
+    /// The inode, if this is a deletion.
     pub(in crate::client::mount) deletes: Option<Ino>,
-    /// What is to be set to zero on the device for it.
+    /// The range to be zeroed on the device.
     pub(in crate::client::mount) zero: Option<Stretch>,
-    /// How often something it needs could not be read.
+    /// Number of read failures so far.
     pub(in crate::client::mount) failures: u8,
 }
 
@@ -277,7 +277,7 @@ impl Body<'_> {
     }
 }
 
-/// The slots.
+/// The table of operations.
 pub(in crate::client::mount) struct Slots<'m> {
     states: Indexed<'m, State, 4>,
     bodies: LazyVec<'m, Body<'m>>,
@@ -286,7 +286,7 @@ pub(in crate::client::mount) struct Slots<'m> {
     active_max: u32,
     deletions: u32,
     active: u32,
-    /// Operations in [`Queue::Mixed`]. Each step asks about them several times.
+    /// Operations in [`Queue::Mixed`]. Each step queries them several times.
     mixed: u32,
     ages: u64,
     reached: LimitLog,
@@ -312,19 +312,19 @@ impl<'m> Slots<'m> {
         })
     }
 
-    /// How many are in use.
+    /// Number of slots in use.
     pub(in crate::client::mount) fn used(&self) -> usize {
         self.states.len() as usize
     }
 
-    /// How many there are.
+    /// Total number of slots.
     pub(in crate::client::mount) fn count(&self) -> u32 {
         self.requests_max + self.deletions_max
     }
 
-    /// Takes a request, if its user may have another slot. An urgent one may have any, including
-    /// the last, which is kept for it.
-    #[expect(clippy::result_large_err, reason = "there is no heap, and its owner gets it back")]
+    /// Accepts a request if its user's quota allows. An urgent request may take any slot, including
+    /// the last, which is reserved for it.
+    #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
     pub(in crate::client::mount) fn begin(
         &mut self,
         id: op::RequestId,
@@ -350,7 +350,7 @@ impl<'m> Slots<'m> {
         self.reached.poll()
     }
 
-    /// Begins a deletion; says whether there was a free slot.
+    /// Begins a deletion. Returns false if no slot is free.
     pub(in crate::client::mount) fn begin_deletion(&mut self, ino: Ino) -> bool {
         self.begin_background(ino, Task::delete(ino))
     }
@@ -397,7 +397,7 @@ impl<'m> Slots<'m> {
         at
     }
 
-    /// Frees a slot, and returns the memory that was lent to it.
+    /// Frees a slot, and returns its request's buffer.
     pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
         let state = self.states.remove(at as u32);
         self.deletions -= u32::from(state.request.is_none());
@@ -406,17 +406,17 @@ impl<'m> Slots<'m> {
         self.bodies[at].request.lent.take()
     }
 
-    /// A signal has come for a request: it is to end by `due`, unless one has come before.
+    /// Interrupts a request: it must end by `due`, unless it was interrupted earlier.
     pub(in crate::client::mount) fn signal(&mut self, at: usize, due: Instant) {
         self.states.update(at as u32, |state| _ = state.signal.get_or_insert(Signal::Due(due)));
     }
 
-    /// The first operation that changes names, waits for a lock, and of which this is true.
+    /// The first name-changing operation that waits for a lock and matches the predicate.
     pub(in crate::client::mount) fn waits_for_lock(
         &self,
-        is_meant: impl Fn(&Body<'m>) -> bool,
+        matches: impl Fn(&Body<'m>) -> bool,
     ) -> Option<usize> {
-        self.slots(group_of(LOCK, 1, 0)).find(|at| is_meant(&self.bodies[*at]))
+        self.slots(group_of(LOCK, 1, 0)).find(|at| matches(&self.bodies[*at]))
     }
 
     pub(in crate::client::mount) fn body(&mut self, at: usize) -> &mut Body<'m> {
@@ -487,7 +487,7 @@ impl<'m> Slots<'m> {
         slots.min_by_key(|at| self.state(*at).age)
     }
 
-    /// The operations without a queue of their own that wait for something of this sort.
+    /// The operations in [`Queue::Mixed`] whose wait matches `sort`.
     fn mixed(&self, sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = usize> {
         let mixed = self.slots(all_of(Queue::Mixed)).take(self.mixed as usize);
         mixed.filter(move |at| self.state(*at).is_parked(&sort))
@@ -498,7 +498,7 @@ impl<'m> Slots<'m> {
         self.states.find(Lookup::Request(Some(id))).map(|slot| slot as usize)
     }
 
-    /// The oldest of those whose stage is of this sort; but see
+    /// The oldest operation whose stage matches `sort`; but see
     /// [`oldest_parked`](Self::oldest_parked).
     pub(in crate::client::mount) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
         let heads = [Queue::Running, Queue::Backlog, Queue::Said].map(|queue| self.first(queue));
@@ -507,26 +507,26 @@ impl<'m> Slots<'m> {
         self.oldest_of(others.filter(|at| sort(&self.state(*at).stage)).chain(parked))
     }
 
-    /// The oldest that can run: it is active, or may become so.
+    /// The oldest runnable operation: it is active, or may become so.
     pub(in crate::client::mount) fn oldest_ready(&self) -> Option<usize> {
         let backlog = if self.active < self.active_max { self.first(Queue::Backlog) } else { None };
         self.oldest_of(self.first(Queue::Running).into_iter().chain(backlog))
     }
 
-    /// The same, which is active from now on.
+    /// Activates and returns the oldest runnable operation.
     pub(in crate::client::mount) fn start_oldest_ready(&mut self) -> Option<usize> {
         let at = self.oldest_ready()?;
         self.update(at, |state| state.is_active = true);
         Some(at)
     }
 
-    /// The oldest that has something to say.
+    /// The oldest operation with a pending answer.
     pub(in crate::client::mount) fn oldest_said(&self) -> Option<usize> {
         self.first(Queue::Said)
     }
 
-    /// The oldest that waits for something of this sort. Of those that wait for a lock or an inode
-    /// it considers only the first group.
+    /// The oldest operation whose wait matches `sort`. Of those that wait for a lock or an inode,
+    /// only the first group is considered.
     pub(in crate::client::mount) fn oldest_parked(
         &self,
         sort: impl Fn(&Park) -> bool,
@@ -535,13 +535,13 @@ impl<'m> Slots<'m> {
         self.oldest_of(heads.chain(self.mixed(&sort).next()))
     }
 
-    /// The oldest that has something to say for which no lease is needed.
+    /// The oldest operation with a pending answer that needs no lease.
     pub(in crate::client::mount) fn oldest_unleased(&self) -> Option<usize> {
         self.slots(all_of(Queue::Said)).find(|at| self.bodies[*at].unleased)
     }
 
-    /// An interrupted request whose time is up and that can end: neither the platform nor the
-    /// device has a part in it at the moment.
+    /// An interrupted request whose delay has expired and that can end, because it has no platform
+    /// or device I/O in flight.
     pub(in crate::client::mount) fn overdue(
         &mut self,
         now: Instant,
@@ -569,7 +569,7 @@ impl<'m> Slots<'m> {
         self.slots(over..=over).find(|at| can_end(self, *at))
     }
 
-    /// When the time of the next interrupted request is up.
+    /// When the next interrupted request's delay expires.
     pub(in crate::client::mount) fn next_signal(&self) -> Option<Instant> {
         let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
         match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {
@@ -578,12 +578,12 @@ impl<'m> Slots<'m> {
         }
     }
 
-    /// The oldest that waits for bytes to be set to zero, which has not begun.
+    /// The oldest operation whose zeroing has not begun.
     pub(in crate::client::mount) fn next_to_zero(&self) -> Option<usize> {
         self.mixed(|park| *park == Park::Zeroing).find(|at| self.bodies[*at].zero.is_some())
     }
 
-    /// Lets those run that wait for something of this sort.
+    /// Wakes all operations whose wait matches `sort`.
     pub(in crate::client::mount) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
         for queue in queues_of(&sort) {
             while let Some(at) = self.first(queue) {
@@ -600,18 +600,18 @@ impl<'m> Slots<'m> {
         }
     }
 
-    /// Whether any waits for something of this sort.
+    /// Whether any operation's wait matches `sort`.
     pub(in crate::client::mount) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
         self.oldest_parked(sort).is_some()
     }
 
-    /// How many do.
+    /// Number of operations whose wait matches `sort`.
     pub(in crate::client::mount) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
         let queued: u32 = queues_of(&sort).map(|queue| self.states.count(all_of(queue))).sum();
         queued as usize + self.mixed(&sort).count()
     }
 
-    /// The first time that one waits for.
+    /// The earliest retry time of a parked operation.
     pub(in crate::client::mount) fn next_time(&self) -> Option<Instant> {
         let time = |at| if let Stage::Parked(Park::Until(at)) = at { Some(at) } else { None };
         self.mixed(|_| true).filter_map(|at| time(self.stage(at))).min()

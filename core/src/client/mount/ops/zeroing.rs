@@ -1,4 +1,4 @@
-//! Sets bytes of single blocks to zero on the device: reads the block, changes it, writes it back.
+//! Partial-block zeroing, by read-modify-write on the device.
 //!
 //! ```text
 //!   Idle --begin--> ToRead --> Reading --> ToWrite --> Writing --> Ended --poll_ended--> Idle
@@ -8,10 +8,8 @@
 //!
 //! # Invariants
 //!
-//! * Nobody else reads or writes the block meanwhile: who asks for it excludes others from the
-//!   inode, and holds its lock.
-//!
-//! What this module deliberately doesn't know: files.
+//! * No other I/O touches the block meanwhile: the operation holds the inode's lock, and excludes
+//!   other local operations from the inode.
 
 use super::slots;
 use crate::arena::{Arena, ArenaFull};
@@ -33,21 +31,21 @@ enum Stage {
 
 struct Job<'m> {
     stage: Stage,
-    /// For whom.
+    /// The operation's slot.
     slot: usize,
     blkno: BlockNo,
     bytes: Range<usize>,
     block: Option<&'m mut Block>,
 }
 
-/// Blocks in which zeros are written.
+/// The zeroing jobs, each with a block buffer.
 pub(in crate::client::mount) struct Zeroing<'m> {
     jobs: &'m mut [Job<'m>],
     tag_base: u64,
 }
 
 impl<'m> Zeroing<'m> {
-    /// Carves so many blocks. Their requests have as many tags, from `tag_base` on.
+    /// Allocates `count` jobs, which use as many tags from `tag_base` on.
     pub(in crate::client::mount) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
@@ -64,15 +62,15 @@ impl<'m> Zeroing<'m> {
         Ok(Zeroing { jobs, tag_base })
     }
 
-    /// Whether another block can be begun with.
+    /// Whether a job is free.
     pub(in crate::client::mount) fn has_room(&self) -> bool {
         self.jobs.iter().any(|job| job.stage == Stage::Idle)
     }
 
-    /// Begins with these bytes, all in one block. There is room.
+    /// Starts to zero a range within one block. A job must be free.
     pub(in crate::client::mount) fn begin(&mut self, slot: usize, stretch: &Stretch) {
         let idle = self.jobs.iter_mut().find(|job| job.stage == Stage::Idle);
-        let job = idle.expect("room was looked for");
+        let job = idle.expect("has_room was checked");
         let start = (stretch.at % BLOCK_BYTES as u64) as usize;
         job.slot = slot;
         job.bytes = start..start + stretch.len as usize;
@@ -82,7 +80,7 @@ impl<'m> Zeroing<'m> {
                 job.stage = Stage::ToRead;
             }
             Place::Blocks(_) | Place::Fresh(_) | Place::Hole => {
-                unreachable!("what is zeroed lies in one block that holds data")
+                unreachable!("a zeroed range lies within one data block")
             }
         }
     }
@@ -103,7 +101,7 @@ impl<'m> Zeroing<'m> {
         Some(BlockRequest { tag: Tag(self.tag_base + index as u64), op })
     }
 
-    /// Takes the completion of one of its requests.
+    /// Handles the completion of one of its requests.
     pub(in crate::client::mount) fn handle_completion(&mut self, done: Completion<'m>) {
         let job = &mut self.jobs[(done.tag.0 - self.tag_base) as usize];
         let ok = done.result.is_ok();
@@ -117,11 +115,11 @@ impl<'m> Zeroing<'m> {
                 job.block = Some(block);
                 job.stage = Stage::Ended(ok);
             }
-            BlockOp::Flush => unreachable!("it flushes nothing"),
+            BlockOp::Flush => unreachable!("zeroing issues no flush"),
         }
     }
 
-    /// Ends what has not been submitted yet: nothing more will be.
+    /// Fails the jobs whose next request has not been submitted, since none will be.
     pub(in crate::client::mount) fn abandon(&mut self) {
         for job in self.jobs.iter_mut() {
             match job.stage {
@@ -131,13 +129,13 @@ impl<'m> Zeroing<'m> {
         }
     }
 
-    /// Requests that the device has not given back.
+    /// Number of block requests in flight.
     pub(in crate::client::mount) fn in_flight(&self) -> usize {
-        let under_way = |job: &&Job<'_>| matches!(job.stage, Stage::Reading | Stage::Writing);
-        self.jobs.iter().filter(under_way).count()
+        let is_in_flight = |job: &&Job<'_>| matches!(job.stage, Stage::Reading | Stage::Writing);
+        self.jobs.iter().filter(is_in_flight).count()
     }
 
-    /// One that has ended: for whom, and whether the bytes are zero now.
+    /// A finished job: the operation's slot, and whether it succeeded.
     pub(in crate::client::mount) fn poll_ended(&mut self) -> Option<(usize, bool)> {
         self.jobs.iter_mut().find_map(|job| match job.stage {
             Stage::Ended(ok) => {
@@ -150,7 +148,7 @@ impl<'m> Zeroing<'m> {
 }
 
 impl Mount<'_> {
-    /// Sets bytes to zero for the operations that wait for that.
+    /// Starts the zeroings that operations wait for.
     pub(in crate::client::mount) fn step_zeroing(&mut self) {
         self.end_zeroing();
         while self.zeroing.has_room()
@@ -161,7 +159,7 @@ impl Mount<'_> {
         }
     }
 
-    /// Names the operations whose bytes are zero now, or can't be set to zero.
+    /// Wakes the operations whose zeroing has succeeded or failed.
     pub(in crate::client::mount) fn end_zeroing(&mut self) {
         while let Some((at, ok)) = self.zeroing.poll_ended() {
             self.locks.outdate_copies();

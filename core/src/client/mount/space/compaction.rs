@@ -1,12 +1,10 @@
-//! Compaction in a mount: what is said about it, and when.
+//! Scheduling of remote compaction, and its messages to the leader.
 //!
 //! # Invariants
 //!
-//! * It comes last: what operations, transactions and locks have to do in a step is done before,
-//!   and its requests are submitted when there are no others.
-//! * A farewell is said when nothing of it is under way.
-//!
-//! What this module deliberately doesn't know: how runs are merged.
+//! * Compaction has the lowest priority: in a step it runs after operations, transactions and
+//!   locks, and its block requests are submitted only when there are no others.
+//! * The farewell is sent only when no compaction is in flight.
 
 use crate::client::mount::{Life, Mount, Violation};
 use crate::format::wire::message::ClientRequest;
@@ -15,14 +13,14 @@ use crate::node::More;
 use outrider_hal::Instant;
 
 impl Mount<'_> {
-    /// Goes on merging, and tells what has come of it.
+    /// Advances the compactions, and reports their results.
     pub(in crate::client::mount) fn step_compaction(&mut self, now: Instant) -> More {
         match self.life {
             Life::Joining | Life::Mounted => {}
             Life::Leaving | Life::Left | Life::Evicted | Life::Refused => self.compactor.close(),
         }
         let more = if self.may_submit() { self.compactor.step() } else { More::No };
-        if self.way.session.is_up() && !self.ending.parting && self.compact_at <= now {
+        if self.way.session.is_up() && !self.ending.quiescing && self.compact_at <= now {
             self.tell_compactions();
         }
         more
@@ -43,16 +41,16 @@ impl Mount<'_> {
         }
     }
 
-    /// When something is to be told, if it can be. Otherwise the answer to what was told before is
-    /// what happens next.
+    /// When a message is due, if it can be sent. Otherwise the next event is the answer to an
+    /// earlier one.
     pub(in crate::client::mount) fn compaction_timeout(&self) -> Option<Instant> {
         let can = |kind| self.way.session.can_request(kind).is_ok();
         let waits = self.compactor.ready().is_some() && can(Kind::CompactReady)
             || self.compactor.has_result() && can(Kind::Compacted);
-        (waits && self.way.session.is_up() && !self.ending.parting).then_some(self.compact_at)
+        (waits && self.way.session.is_up() && !self.ending.quiescing).then_some(self.compact_at)
     }
 
-    /// What was told has been answered.
+    /// Handles the answer to a compaction message.
     pub(in crate::client::mount) fn on_compaction_answered(
         &mut self,
         now: Instant,

@@ -32,7 +32,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// The timers of loan requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::client::mount) struct Pauses {
-    /// Since when the server has had less than was wanted.
+    /// Since when the server has lent less than was requested.
     since: Instant,
     /// Until when requests wait for what is being freed, if any do.
     freeing_until: Option<Instant>,
@@ -43,7 +43,7 @@ pub(in crate::client::mount) struct Pauses {
 }
 
 impl Mount<'_> {
-    /// Asks for loans, and returns what is not needed.
+    /// Requests loans, and returns unneeded space.
     pub(in crate::client::mount) fn step_loans(&mut self, now: Instant) -> More {
         let mut more = self.step_reclaim(now);
         let is_over = self.loans.awaits_freed() && !self.expects_space(now);
@@ -62,7 +62,7 @@ impl Mount<'_> {
             self.due.room_at = now;
             more = More::Yes;
         }
-        if self.way.session.is_up() && !self.ending.parting && self.journal.is_ready() {
+        if self.way.session.is_up() && !self.ending.quiescing && self.journal.is_ready() {
             self.send_loan_request();
         }
         more
@@ -105,7 +105,7 @@ impl Mount<'_> {
         if self.pauses.recall_pending {
             self.due.hurries_until = now.plus(HURRY);
             if !self.fs.is_trimming() && self.slots.deleting().all(|ino| ino == Ino(0)) {
-                // Trimmed blocks that no transaction had named are back in the pool.
+                // Trimmed blocks that no transaction had reported are back in the pool.
                 self.loans.handle_recall();
                 self.pauses.recall_pending = false;
             }
@@ -131,7 +131,7 @@ impl Mount<'_> {
         }
     }
 
-    /// When the server is asked again after it had less than was needed.
+    /// When the request is retried after a shortage.
     pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
         let due = self.pauses.since.plus(self.config.timing.retry * self.loans.patience());
         self.loans.needs_retry().then_some(due)
@@ -144,7 +144,7 @@ impl Mount<'_> {
             || self.slots.deleting().any(|ino| ino != Ino(0))
     }
 
-    /// Whether blocks are on their way back to the server.
+    /// Whether freed blocks have yet to reach the server.
     fn is_freeing(&self) -> bool {
         self.loans.is_freeing() || self.is_deleting()
     }
@@ -156,7 +156,8 @@ impl Mount<'_> {
             || (is_scanning && self.pauses.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
     }
 
-    /// Another mount needs blocks. Returns how many come back, including those being freed.
+    /// Handles a recall for another client. Returns how many blocks come back, including those
+    /// being freed.
     pub(in crate::client::mount) fn on_recall(&mut self, now: Instant) -> u64 {
         self.note_dirty();
         let spare = self.loans.handle_recall();
@@ -183,7 +184,7 @@ impl Mount<'_> {
         self.note_loan_done();
     }
 
-    /// The server has refused to lend anything.
+    /// Handles a refused loan request.
     pub(in crate::client::mount) fn on_loan_refused(&mut self, now: Instant, error: ErrorCode) {
         self.pauses.since = now;
         let is_needed = error == ErrorCode::NoSpace && self.loans.is_waited_for();
@@ -206,7 +207,7 @@ impl Mount<'_> {
         self.note_loan_refused(now, error);
     }
 
-    /// The counters of its loans.
+    /// Loan statistics.
     #[must_use]
     pub fn loan_counters(&self) -> Counters {
         self.loans.counters()

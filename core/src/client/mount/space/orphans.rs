@@ -1,21 +1,19 @@
-//! Inodes without names that this mount doesn't use any more, or found lying about: asks whether
-//! anybody does, and hands over those that nobody uses, to be deleted.
+//! Orphans: unlinked inodes that this client has stopped using, or has found by scanning. The
+//! leader reports which of them no client uses, and those are deleted.
 //!
 //! ```text
-//!   add --> Waiting --ask--> Asked ----> somebody uses it: forgotten, that mount asks later
-//!              ^               |  |
-//!              +---- busy -----+  +----> Unused --next_unused--> gone
+//! add --> Waiting --send--> Queried ----> in use: dropped; its user queries later
+//!            ^                |  |
+//!            +---- busy ------+  +------> Unused --next_unused--> deleted
 //! ```
 //!
 //! # Invariants
 //!
-//! * One question at a time, which names those that waited, oldest first. The first of them waits a
-//!   moment for others, so that removing many files asks little of the server.
-//! * Uses of an inode without a name only ever end, so one answer per inode is enough.
-//! * A read-only mount deletes nothing, and so looks for nothing: it could never make that durable,
-//!   nor give back the locks that it takes. What only it has used any more is found by others.
-//!
-//! What this module deliberately doesn't know: messages, and what deleting is.
+//! * One query is outstanding at a time, and lists the waiting inodes, oldest first. The first
+//!   waits briefly for others, so that removing many files needs few queries.
+//! * An unlinked inode gains no new users, so one answer per inode is enough.
+//! * A read-only mount neither deletes nor scans: it could never commit a deletion, nor release its
+//!   locks. Other clients find the orphans that it was the last to use.
 
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Range};
@@ -28,9 +26,9 @@ use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::FromBytes;
 
-/// Most inodes that one question names.
+/// Maximum inodes in one query.
 pub(in crate::client::mount) const ASKED_MAX: usize = 64;
-/// How long the first waits for others.
+/// How long the first inode waits for others.
 const GATHER: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,12 +38,12 @@ enum Stage {
     Unused,
 }
 
-/// The inodes.
+/// The orphans that wait for a query, its answer or deletion.
 #[derive(Default)]
 pub(in crate::client::mount) struct Orphans {
     all: Vec<(Ino, Stage), ASKED_MAX>,
     ask_at: Instant,
-    /// A question that could name more is not asked before this time.
+    /// A query that is not full is not sent before this time.
     gather_until: Instant,
 }
 
@@ -58,7 +56,7 @@ impl Orphans {
         self.all.is_full()
     }
 
-    /// Adds one, if it isn't there, and there is room.
+    /// Adds an inode, unless it is a duplicate or the list is full.
     pub(in crate::client::mount) fn add(&mut self, now: Instant, ino: Ino) {
         if self.of(Stage::Waiting).next().is_none() {
             self.gather_until = now.plus(GATHER);
@@ -68,7 +66,7 @@ impl Orphans {
         }
     }
 
-    /// What is to be asked now.
+    /// The inodes to query now.
     pub(in crate::client::mount) fn question(&self, now: Instant) -> Vec<Ino, ASKED_MAX> {
         if now < self.due_at() || self.is_asking() {
             return Vec::new();
@@ -94,12 +92,12 @@ impl Orphans {
         }
     }
 
-    /// The question was sent.
+    /// Records that the query was sent.
     pub(in crate::client::mount) fn asked(&mut self) {
         self.turn(Stage::Waiting, Stage::Asked);
     }
 
-    /// The answer: which of those asked, by their place in the question, nobody uses.
+    /// Handles the answer. `unused` takes an inode's position in the query.
     pub(in crate::client::mount) fn answered(&mut self, unused: impl Fn(usize) -> bool) {
         let mut at = 0;
         self.all.retain_mut(|(_, stage)| match stage {
@@ -113,45 +111,45 @@ impl Orphans {
         });
     }
 
-    /// The question was not answered: it can be asked again.
+    /// Handles a failed query, which can be repeated.
     pub(in crate::client::mount) fn unanswered(&mut self) {
         self.turn(Stage::Asked, Stage::Waiting);
     }
 
-    /// The next question does not wait for more inodes.
+    /// The next query does not wait for more inodes.
     pub(in crate::client::mount) fn hurry(&mut self) {
         self.gather_until = Instant(0);
     }
 
-    /// Nothing is asked before this time.
+    /// Delays the next query until `at`.
     pub(in crate::client::mount) fn ask_later(&mut self, at: Instant) {
         self.ask_at = self.ask_at.max(at);
     }
 
-    /// Leaves those that wait to whoever finds them lying about.
+    /// Drops all entries, and leaves them to a later orphan scan.
     pub(in crate::client::mount) fn abandon(&mut self) {
         self.all.clear();
     }
 
-    /// When there will be something to ask.
+    /// When the next query is due.
     pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
         let waits = self.of(Stage::Waiting).next().is_some() && !self.is_asking();
         waits.then_some(self.due_at())
     }
 
-    /// The next that nobody uses.
+    /// Removes the next inode that no client uses.
     pub(in crate::client::mount) fn next_unused(&mut self) -> Option<Ino> {
         let at = self.all.iter().position(|(_, stage)| *stage == Stage::Unused)?;
         Some(self.all.remove(at).0)
     }
 }
 
-/// The search for what crashes have left: one inode at a time.
+/// The scan for orphans that crashes have left, one inode at a time.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::client::mount) struct Scan {
-    /// When it goes on.
+    /// When it continues.
     pub(in crate::client::mount) at: Instant,
-    /// The first inode not looked for yet in this round.
+    /// The first inode not yet covered by this round.
     from: Ino,
     searching: bool,
 }
@@ -161,11 +159,11 @@ impl Scan {
         Scan { at: Instant(0), from: Ino(0), searching: false };
 }
 
-/// How a search for what lies about has ended.
+/// The result of one search of the orphan scan.
 pub(in crate::client::mount) type Found = Result<Option<items::Key>, Error>;
 
 impl Mount<'_> {
-    /// Gathers what is to be deleted, and begins to delete what nobody uses.
+    /// Collects orphans, begins to delete the unused ones, and continues the scan.
     pub(in crate::client::mount) fn step_orphans(&mut self, now: Instant) {
         if !self.works() || self.config.read_only {
             return;
@@ -190,14 +188,14 @@ impl Mount<'_> {
         }
     }
 
-    /// When the search goes on.
+    /// When the scan continues.
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
         let searches = self.life == Life::Mounted && !self.config.read_only;
         let scans = searches && !self.scan.searching && !self.orphans.is_full();
         scans.then_some(self.scan.at)
     }
 
-    /// The search has found one, or is over.
+    /// Handles a search result: one orphan, or the end of the round.
     pub(in crate::client::mount) fn on_searched(&mut self, now: Instant, found: Found) {
         self.scan.searching = false;
         let key = found.ok().flatten();

@@ -1,17 +1,14 @@
-//! Whether a file can have the space that is to be reserved for it.
+//! The free-space check before fallocate(2).
 //!
-//! Who reserves space asks for much at once. If it took what there is and gave it back because that
-//! is not enough, all others would find a full volume meanwhile. So the volume's numbers are looked
-//! at first.
+//! A reservation is often large. If it took all remaining space and then returned it as
+//! insufficient, other clients would see a full volume meanwhile. So the statfs figures are checked
+//! first.
 //!
 //! # Invariants
 //!
-//! * Nobody is refused on old numbers, nor while they may still grow: what other mounts have freed
-//!   is in them within [`OTHERS_MAX`], and what is freed here is waited for as by those who write.
-//! * Some blocks are left to those who write: a volume that is full of reserved space still takes
-//!   small files.
-//!
-//! What this module deliberately doesn't know: what the server keeps back.
+//! * A reservation is not refused on stale figures, nor while they may still grow: other clients'
+//!   frees appear within [`OTHERS_MAX`], and local frees are waited for as they are by writes.
+//! * Some blocks are left for writes, so a volume full of reserved space still accepts small files.
 
 use super::loans::FREEING_MAX;
 use crate::client::mount::Mount;
@@ -19,16 +16,16 @@ use crate::client::mount::ops::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How long the numbers may take to have what other mounts have freed.
+/// How long other clients' frees may take to appear in the figures.
 const OTHERS_MAX: Duration = Duration::from_secs(1);
 
-/// Blocks that are left to those who write: a thousandth of the volume, 4 MiB at the most.
+/// Blocks left for writes: a thousandth of the volume, at most 4 MiB.
 fn kept_for_writes(volume_blocks: u64) -> u64 {
     (volume_blocks / 1024).clamp(64, 1024)
 }
 
 impl Mount<'_> {
-    /// An operation is to hear whether so many blocks are free.
+    /// Starts the check for an operation that needs `blocks` free blocks.
     pub(in crate::client::mount) fn await_space(&mut self, now: Instant, at: usize, blocks: u64) {
         let until = now.plus(OTHERS_MAX);
         match self.has_space(now, blocks, until) {
@@ -45,7 +42,7 @@ impl Mount<'_> {
         }
     }
 
-    /// Tells those who wait to hear whether there is space.
+    /// Completes the checks that can be decided.
     pub(in crate::client::mount) fn step_space(&mut self, now: Instant) {
         while let Some(at) = self.slots.oldest_parked(|park| self.judge(now, park).is_some())
             && let Stage::Parked(park) = self.slots.stage(at)
@@ -59,19 +56,19 @@ impl Mount<'_> {
         }
     }
 
-    /// What can be said to an operation that waits to hear whether there is space.
+    /// The result for a parked check, if it can be decided.
     fn judge(&self, now: Instant, park: &Park) -> Option<bool> {
         let Park::Space { blocks, until } = park else { return None };
         self.has_space(now, *blocks, *until)
     }
 
-    /// Whether so many blocks are free, once that can be said.
+    /// Whether `blocks` blocks are free; `None` while that is undecided.
     fn has_space(&self, now: Instant, blocks: u64, until: Instant) -> Option<bool> {
         let (numbers, is_up) = (&self.statfs.volume, self.way.session.is_up());
         let age = self.config.timing.statfs_age;
         let free = numbers.blocks_available;
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
-        // With much more than that nobody has to be asked first.
+        // With a wide margin, older figures suffice.
         let is_ample = free >= wanted.saturating_add(numbers.blocks / 8);
         if is_ample && self.statfs.are_good(now, age * 10, is_up) {
             return Some(true);

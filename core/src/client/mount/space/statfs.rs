@@ -1,4 +1,4 @@
-//! The numbers for statfs(2): the server's, corrected by this mount's own changes.
+//! The figures for statfs(2): the server's, corrected by this mount's own changes.
 //!
 //! # Invariants
 //!
@@ -29,7 +29,7 @@ struct Totals {
     freed: u64,
 }
 
-/// The volume's numbers. They are under no lock.
+/// The cached statfs figures. No lock covers them.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::client::mount) struct StatfsCache {
     /// The corrected numbers, as of the last step.
@@ -78,7 +78,7 @@ impl StatfsCache {
         self.at.is_some_and(|at| !is_up || now < at.plus(age))
     }
 
-    /// Takes the server's answer.
+    /// Records the server's answer.
     pub(in crate::client::mount) fn learn(&mut self, now: Instant, answer: &Statfs) {
         // Blocks run out long before inode numbers do.
         let inodes = u64::MAX >> 1;
@@ -99,7 +99,7 @@ impl StatfsCache {
         (self.asked, self.is_stale, self.retry_at) = (None, true, retry_at);
     }
 
-    /// Has the numbers fetched again.
+    /// Marks the figures as stale, so that they are fetched again.
     pub(in crate::client::mount) fn refresh(&mut self) {
         self.is_stale = true;
     }
@@ -113,8 +113,8 @@ impl StatfsCache {
 }
 
 impl Mount<'_> {
-    /// When the server is to be asked: at the start, since there may be no server when the numbers
-    /// are needed, and whenever a request waits and they are old.
+    /// When to request the figures: at the start, since there may be no server when they are
+    /// needed, and whenever a request waits and they are old.
     pub(in crate::client::mount) fn numbers_due(&self) -> Option<Instant> {
         let StatfsCache { at, asked, is_stale, retry_at, .. } = self.statfs;
         let is_awaited = self.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
@@ -123,7 +123,7 @@ impl Mount<'_> {
         due.filter(|_| asked.is_none())
     }
 
-    /// Asks the server, if that is due.
+    /// Requests the figures, if that is due.
     pub(in crate::client::mount) fn ask_numbers(&mut self, now: Instant) {
         if self.numbers_due().is_none_or(|due| due > now) {
             return;

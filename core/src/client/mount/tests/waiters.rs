@@ -20,7 +20,7 @@ fn rig() -> Rig {
     limits.locks.locks = limits.locks.ops * limits.locks.holds_per_op + limits.locks.idle + 1;
     limits.fs.inodes = 6 * limits.locks.ops;
     let mut rig = Rig::with(&limits);
-    rig.manners.grants = true;
+    rig.script.grants = true;
     rig.run(SECOND);
     assert!(rig.submit(1, Op::Getattr { ino: CACHED }));
     rig.run(SECOND);
@@ -85,7 +85,7 @@ fn killed_waiter_for_an_inode_wakes_the_next() {
 }
 
 #[test]
-fn mutants_of_waiting_requests_are_caught() {
+fn mutants_of_waiting_requests_caught() {
     let checks: [(Mutant, fn() -> bool); 2] = [
         (Mutant::WaiterStaysActive, waiters_stall_nothing),
         (Mutant::BatonDropped, killed_waiter_wakes_next),

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn everything_happens() {
+fn random_steps_reach_failures_refusals_and_waits() {
     let mut runner = TestRunner::deterministic();
     let (mut totals, mut lent) = (super::super::Counters::default(), 0);
     let (mut refused, mut starved, mut waits, mut unwritten) = (0, 0, 0, 0);

@@ -1,11 +1,11 @@
-//! What a kernel believes under a lock that others want, case by case.
+//! Unit tests of kernel cache TTLs and invalidation under contended locks.
 
 use super::*;
 use crate::lock::client::kernel_cache::{BRIEF, CALM};
 
 const VALID: Duration = Duration::from_millis(1000);
 
-/// A lock that is held for reading, idle, and calm by now.
+/// A client with an idle read lock, and the time from which dentries may be cached under it.
 fn calm() -> (LockClient<'static>, Instant) {
     let mut client = new_client(&Limits { valid: VALID, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
@@ -15,7 +15,7 @@ fn calm() -> (LockClient<'static>, Instant) {
     (client, START.plus(CALM))
 }
 
-/// Lets time pass until there is something to do, or this time has come.
+/// Advances time until an action is due, or until `until`.
 fn pass(client: &mut LockClient<'_>, until: Instant) -> (Instant, Option<Action>) {
     let mut now = START;
     loop {
@@ -31,7 +31,7 @@ fn pass(client: &mut LockClient<'_>, until: Instant) -> (Instant, Option<Action>
 }
 
 #[test]
-fn little_is_believed_under_a_lock_that_is_new_and_nothing_under_one_that_is_lost() {
+fn ttl_is_brief_under_new_lock_and_zero_without_lock() {
     let (mut client, now) = calm();
     assert_eq!(client.believe(START, &name()), BRIEF);
     assert_eq!(client.believe(now, &group(7)), Duration::ZERO);
@@ -42,35 +42,35 @@ fn little_is_believed_under_a_lock_that_is_new_and_nothing_under_one_that_is_los
 }
 
 #[test]
-fn a_lock_stays_until_what_was_told_is_forgotten_and_serves_meanwhile() {
+fn lock_serves_readers_until_invalidation_completes() {
     let (mut client, now) = calm();
     assert_eq!(client.believe(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    let recall = client.poll_recall().expect("something is believed");
+    let recall = client.poll_recall().expect("an invalidation is due");
     assert_eq!((recall.name, client.poll_recall()), (name(), None));
     let soon = now.plus(VALID / 2);
     assert_eq!(pass(&mut client, soon), (soon, None));
     let asked = client.acquire(soon, OpId(1), name(), Mode::Read, Class::Ordinary);
-    assert!(matches!(asked, Ok(Acquired::Held { .. })), "the recall may wait for it");
-    let believed = client.believe(soon, &name());
-    assert_eq!(believed, Duration::ZERO, "the lock is contended");
+    assert!(matches!(asked, Ok(Acquired::Held { .. })), "the invalidation may wait for it");
+    let ttl = client.believe(soon, &name());
+    assert_eq!(ttl, Duration::ZERO, "the lock is contended");
     client.forgotten(soon, &recall);
     assert_eq!(client.poll_recall(), None, "a user is left");
     client.release_all(soon, OpId(1));
-    let last = client.poll_recall().filter(|last| !last.names).expect("attributes were told");
+    let last = client.poll_recall().filter(|last| !last.names).expect("attributes are cached");
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, None);
     client.forgotten(soon, &last);
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, drops(Mode::Null, 0));
 }
 
 #[test]
-fn attributes_that_were_told_under_a_new_lock_are_recalled_and_nobody_is_in_the_way() {
+fn brief_attributes_are_invalidated_without_estale_retry() {
     let (mut client, _) = calm();
     assert_eq!(client.believe(START, &name()), BRIEF);
     revoke(&mut client, START, 5, Mode::Null);
     let now = START.plus(LIMITS.grace);
     client.handle_timeout(now);
-    let recall = client.poll_recall().expect("something is believed");
+    let recall = client.poll_recall().expect("an invalidation is due");
     assert!(!client.is_recalling(now) && !client.is_recalled(now, &name()));
     assert_eq!(pass(&mut client, now).1, None);
     client.forgotten(now, &recall);
@@ -78,7 +78,7 @@ fn attributes_that_were_told_under_a_new_lock_are_recalled_and_nobody_is_in_the_
 }
 
 #[test]
-fn the_more_often_names_are_recalled_the_longer_a_lock_is_held_before_more_are_told() {
+fn dentry_caching_backs_off_exponentially() {
     let (mut client, mut now) = calm();
     let mut waited = Vec::new();
     for generation in 5..10 {
@@ -108,7 +108,7 @@ fn the_more_often_names_are_recalled_the_longer_a_lock_is_held_before_more_are_t
 }
 
 #[test]
-fn names_are_not_told_for_long_after_a_recall_that_hung() {
+fn hung_invalidation_sets_maximum_backoff() {
     let (mut client, now) = calm();
     assert_eq!(client.believe(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
@@ -118,7 +118,7 @@ fn names_are_not_told_for_long_after_a_recall_that_hung() {
 }
 
 #[test]
-fn a_recall_that_hangs_delays_a_lock_only_until_its_time_is_over() {
+fn hung_invalidation_delays_release_only_until_ttl() {
     let (mut client, now) = calm();
     assert_eq!(client.believe(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
@@ -127,7 +127,7 @@ fn a_recall_that_hangs_delays_a_lock_only_until_its_time_is_over() {
     assert_eq!((at, action), (now.plus(VALID + VALID / 2), drops(Mode::Null, 0)));
     client.caches_dropped(at, &name());
     assert_eq!(client.poll_message(at), Some(released(5, Mode::Null)));
-    // The next one under the lock is not the one that was meant.
+    // A late completion of the old invalidation does not complete the new one.
     hold(&mut client, 0, name(), 6, Mode::Read);
     client.release_all(at, OpId(0));
     let now = at.plus(LIMITS.calm_max);
@@ -139,19 +139,20 @@ fn a_recall_that_hangs_delays_a_lock_only_until_its_time_is_over() {
 }
 
 #[test]
-fn lock_waits_for_the_recall_of_an_acl_without_a_time_limit() {
+fn acl_invalidation_has_no_time_limit() {
     let (mut client, now) = calm();
     client.cache_acl(now, &name());
     let now = now.plus(10 * VALID);
     revoke(&mut client, now, 5, Mode::Null);
     assert_eq!(pass(&mut client, FOREVER), (FOREVER, None));
-    let recall = client.poll_recall().filter(|recall| !recall.names).expect("the ACL is recalled");
+    let recall =
+        client.poll_recall().filter(|recall| !recall.names).expect("the ACL is invalidated");
     client.forgotten(now, &recall);
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
 }
 
 #[test]
-fn who_goes_on_reading_need_not_forget_what_he_was_told() {
+fn downgrade_to_read_needs_no_invalidation() {
     let mut client = new_client(&Limits { valid: VALID, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
@@ -164,9 +165,8 @@ fn who_goes_on_reading_need_not_forget_what_he_was_told() {
     assert_eq!(pass(&mut client, now.plus(LIMITS.grace)).1, drops(Mode::Read, 0));
 }
 
-/// A name comes under a lock while what was told there is being forgotten: whether that is asked
-/// for once more.
-fn a_name_that_is_moved_during_a_revoke_is_recalled() -> bool {
+/// Renames a dentry during an invalidation. Returns true if a second invalidation follows.
+fn rename_during_revoke_is_invalidated() -> bool {
     let (mut client, now) = calm();
     assert_eq!(client.believe(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
@@ -181,39 +181,39 @@ fn a_name_that_is_moved_during_a_revoke_is_recalled() -> bool {
 }
 
 #[test]
-fn a_name_that_is_moved_takes_its_time_along() {
-    assert!(a_name_that_is_moved_during_a_revoke_is_recalled());
+fn renamed_dentry_keeps_its_ttl() {
+    assert!(rename_during_revoke_is_invalidated());
     activate(Some(Mutant::MovedNameKept));
-    let recalled = a_name_that_is_moved_during_a_revoke_is_recalled();
+    let recalled = rename_during_revoke_is_invalidated();
     activate(None);
     assert!(!recalled);
 }
 
-/// A kernel forgets what it was told under a lock, while a process looks at something there again:
-/// whether it believes in that when the lock is given back.
-fn a_lock_goes_while_something_is_believed() -> bool {
+/// A process reads under a lock during its invalidation. Returns true if the kernel still caches
+/// something when the lock is released.
+fn is_released_while_cached() -> bool {
     let (mut client, now) = calm();
     assert_eq!(client.believe(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    let mut believes = true;
+    let mut is_cached = true;
     if let Some(recall) = client.poll_recall() {
-        believes = !client.believe(now, &name()).is_zero();
+        is_cached = !client.believe(now, &name()).is_zero();
         client.forgotten(now, &recall);
     }
-    pass(&mut client, now.plus(VALID / 2)).1.is_some() && believes
+    pass(&mut client, now.plus(VALID / 2)).1.is_some() && is_cached
 }
 
 #[test]
-fn nothing_is_believed_under_a_lock_that_goes() {
-    assert!(!a_lock_goes_while_something_is_believed());
+fn nothing_is_cached_under_a_revoked_lock() {
+    assert!(!is_released_while_cached());
 }
 
 #[test]
-fn a_lock_that_goes_too_early_or_answers_that_hold_too_long_are_noticed() {
+fn early_release_and_ttl_during_revoke_caught() {
     for mutant in [Mutant::ValidityInRevoke, Mutant::ReleaseWhileBelieved] {
         activate(Some(mutant));
-        let believed = a_lock_goes_while_something_is_believed();
+        let is_stale = is_released_while_cached();
         activate(None);
-        assert!(believed, "{mutant:?}");
+        assert!(is_stale, "{mutant:?}");
     }
 }
