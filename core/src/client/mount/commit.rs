@@ -1,4 +1,37 @@
 //! Durability: when a transaction is committed, and when the journal is written.
 
-pub(super) mod syncs;
-pub(super) mod transactions;
+mod syncs;
+mod transactions;
+
+use outrider_hal::Instant;
+use syncs::Company;
+use transactions::Due;
+
+/// State of commit and sync scheduling.
+#[derive(Debug, Default)]
+pub(super) struct Commit {
+    schedule: Due,
+    group: Company,
+}
+
+impl Commit {
+    /// Makes a transaction due, because a revoked lock has dirty items.
+    pub(super) fn request_for_revoke(&mut self) {
+        self.schedule.for_lock = true;
+    }
+
+    /// Whether a revoke waits for the next transaction.
+    pub(super) fn is_revoke_waiting(&self) -> bool {
+        self.schedule.for_lock
+    }
+
+    /// Has freed blocks committed at once until this time, because a request waits for them.
+    pub(super) fn expedite_frees(&mut self, until: Instant) {
+        self.schedule.hurries_until = until;
+    }
+
+    /// Ends the delay of a transaction that lacked run blocks.
+    pub(super) fn on_loans_changed(&mut self, now: Instant) {
+        self.schedule.room_at = now;
+    }
+}

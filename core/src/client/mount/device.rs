@@ -44,9 +44,9 @@ impl<'m> Mount<'m> {
         while !self.actions.is_full() {
             let may = self.may_submit();
             let logs = may || !self.journal.is_ready();
-            let action = if let Some(action) = self.way.poll_action(now) {
+            let action = if let Some(action) = self.link.leader.poll_action(now) {
                 action
-            } else if let Some(request) = self.way.watcher.poll_request(now) {
+            } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
                 Action::Block(request)
             } else if let Some(request) = self.poll_look(now) {
                 Action::Block(request)
@@ -56,9 +56,10 @@ impl<'m> Mount<'m> {
                 Action::Block(tagged(request, TAG_JOURNAL))
             } else if let Some(request) = may.then(|| self.transactions.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_TRANSACTION))
-            } else if let Some(request) = may.then(|| self.zeroing.poll_request()).flatten() {
+            } else if let Some(request) = may.then(|| self.ops.zeroing.poll_request()).flatten() {
                 Action::Block(request)
-            } else if let Some(request) = may.then(|| self.compactor.poll_request()).flatten() {
+            } else if let Some(request) = may.then(|| self.space.compactor.poll_request()).flatten()
+            {
                 Action::Block(tagged(request, TAG_COMPACT))
             } else {
                 return More::No;
@@ -83,7 +84,7 @@ impl<'m> Mount<'m> {
             self.counters.flushes_failed += 1;
             self.transactions.doubt();
             self.journal.doubt();
-            self.compactor.doubt();
+            self.space.compactor.doubt();
             self.hand_back(now, done);
         }
         while self.flushes.in_flight == 0
@@ -102,10 +103,10 @@ impl<'m> Mount<'m> {
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
             TAG_JOURNAL..TAG_WATCHER => self.on_journal(now, untagged(done, TAG_JOURNAL)),
-            TAG_WATCHER..TAG_LOOKS => self.way.watcher.handle_completion(now, done),
+            TAG_WATCHER..TAG_LOOKS => self.link.leader.watcher.handle_completion(now, done),
             TAG_LOOKS..TAG_ZEROING => self.on_look(now, done),
-            TAG_ZEROING..TAG_COMPACT => self.zeroing.handle_completion(done),
-            TAG_COMPACT.. => self.compactor.handle_completion(untagged(done, TAG_COMPACT)),
+            TAG_ZEROING..TAG_COMPACT => self.ops.zeroing.handle_completion(done),
+            TAG_COMPACT.. => self.space.compactor.handle_completion(untagged(done, TAG_COMPACT)),
         }
     }
 }

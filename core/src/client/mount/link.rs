@@ -1,8 +1,89 @@
 //! The connection to the leader: discovery, messages, the lease, and the checks that both use one
 //! device.
 
-pub(super) mod client_info;
+mod client_info;
 pub(super) mod device_check;
-pub(super) mod leader;
-pub(super) mod messages;
-pub(super) mod reach_probe;
+mod leader;
+mod lease;
+mod messages;
+mod reach_probe;
+
+use super::{MountConfig, StartError};
+use crate::arena::Arena;
+use crate::format::wire::Kind;
+use crate::format::wire::message::ClientRequest;
+use crate::net::ClientSessionLimits;
+use client_info::Introduction;
+use device_check::Looks;
+use leader::Way;
+use lease::Lease;
+use outrider_hal::Instant;
+
+/// State of the client's relation to the leader.
+pub(super) struct Link<'m> {
+    pub(super) leader: Way<'m>,
+    pub(super) lease: Lease,
+    device_check: Looks<'m>,
+    client_info: Introduction,
+}
+
+impl<'m> Link<'m> {
+    /// Allocates a disconnected link. The quorum watcher uses block request tags from
+    /// `watcher_tags` on, and the device check uses `check_tag`.
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &ClientSessionLimits,
+        config: &MountConfig,
+        watcher_tags: u64,
+        check_tag: u64,
+    ) -> Result<Link<'m>, StartError> {
+        let leader = Way::carve(arena, limits, config, watcher_tags)?.ok_or(StartError::Timing)?;
+        let volume = config.volume.volume();
+        Ok(Link {
+            leader,
+            lease: Lease::NONE,
+            device_check: Looks::carve(arena, volume, config.timing.lease, check_tag)?,
+            client_info: Introduction::default(),
+        })
+    }
+
+    /// Whether the session is up.
+    pub(super) fn is_up(&self) -> bool {
+        self.leader.session.is_up()
+    }
+
+    /// Whether the session is up and the lease is valid.
+    pub(super) fn reaches_leader(&self) -> bool {
+        self.is_up() && !self.lease.is_expired()
+    }
+
+    /// Whether the session can queue a request of this kind.
+    pub(super) fn can_send(&self, kind: Kind) -> bool {
+        self.leader.session.can_request(kind).is_ok()
+    }
+
+    /// Queues a request. Returns false if the session cannot take it now.
+    pub(super) fn send(&mut self, request: &ClientRequest<'_>) -> bool {
+        self.leader.session.request(request).is_ok()
+    }
+
+    /// The host's wall clock in milliseconds since 1970; 0 if unknown.
+    pub(super) fn clock_ms(&self, now: Instant) -> u64 {
+        self.client_info.clock_ms(now)
+    }
+
+    /// Makes no connections, and only reads the quorum blocks and checks the device.
+    pub(super) fn watch_only(&mut self, now: Instant) {
+        self.leader.only_watch();
+        self.device_check.begin(now);
+    }
+
+    /// Handles admission by a leader.
+    fn on_admitted(&mut self, now: Instant) {
+        let greeted_at = self.leader.greeted_at();
+        self.leader.welcomed();
+        self.device_check.welcomed(self.leader.greeted(), greeted_at);
+        self.lease.on_admitted(now, greeted_at);
+        self.client_info.begin();
+    }
+}

@@ -1,7 +1,36 @@
 //! Operations in progress: their slots, the reads that they wait for, and how they are aborted.
 
-pub(super) mod aborts;
-pub(super) mod feed;
-pub(super) mod fills;
+mod aborts;
+mod attempts;
+mod feed;
+mod fills;
 pub(super) mod slots;
-pub(super) mod zeroing;
+mod zeroing;
+
+use super::MountLimits;
+use crate::arena::{Arena, ArenaFull};
+use feed::Changes;
+use slots::Slots;
+use zeroing::Zeroing;
+
+/// State of the operations in progress.
+pub(super) struct Ops<'m> {
+    pub(super) slots: Slots<'m>,
+    pub(super) zeroing: Zeroing<'m>,
+    pub(super) feed: Changes,
+}
+
+impl<'m> Ops<'m> {
+    /// Allocates empty slots. Zeroing uses block request tags from `zeroing_tags` on.
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &MountLimits,
+        zeroing_tags: u64,
+    ) -> Result<Ops<'m>, ArenaFull> {
+        Ok(Ops {
+            slots: Slots::carve(arena, limits)?,
+            zeroing: Zeroing::carve(arena, limits.zeroings, zeroing_tags)?,
+            feed: Changes::default(),
+        })
+    }
+}

@@ -111,7 +111,7 @@ impl Mount<'_> {
 
     /// Fails a joining mount if its device is not the leader's.
     pub(super) fn judge_device(&mut self, now: Instant) {
-        if let (Life::Joining, Some(at)) = (self.life, self.way.stranger()) {
+        if let (Life::Joining, Some(at)) = (self.life, self.link.leader.stranger()) {
             self.refuse(now, Refusal::OtherDevice(at));
         }
     }
@@ -125,7 +125,7 @@ impl Mount<'_> {
     pub(super) fn on_evicted(&mut self, now: Instant) {
         if self.life != Life::Evicted {
             self.give_up(now, Life::Evicted);
-            self.way.end();
+            self.link.leader.end();
         }
     }
 
@@ -136,8 +136,8 @@ impl Mount<'_> {
         self.life = life;
         self.ending.quiescing = true;
         self.loans.close();
-        self.orphans.abandon();
-        self.file_locks.lose();
+        self.space.orphans.abandon();
+        self.locking.file_locks.lose();
         self.fail_all(now);
     }
 
@@ -148,7 +148,7 @@ impl Mount<'_> {
             Life::Left | Life::Evicted | Life::Refused => {}
         }
         self.ending.parted = true;
-        self.way.end();
+        self.link.leader.end();
     }
 
     /// The farewell was refused.
@@ -166,14 +166,14 @@ impl Mount<'_> {
             Life::Evicted | Life::Refused if self.is_forgotten() => self.on_parted(),
             Life::Refused => self.say_farewell(now),
             Life::Evicted => {
-                if self.ending.is_session_reset || !self.way.session.is_idle() {
+                if self.ending.is_session_reset || !self.link.leader.session.is_idle() {
                     return self.say_farewell(now);
                 }
                 self.ending.is_session_reset = true;
                 self.ending.farewell_sent = false;
-                self.way.session.forget_messages();
+                self.link.leader.session.forget_messages();
                 self.say_farewell(now);
-                self.way.begin_again();
+                self.link.leader.begin_again();
             }
         }
     }
@@ -181,14 +181,14 @@ impl Mount<'_> {
     /// Once everything is durable and drained, sends the farewell after all earlier requests have
     /// been answered.
     fn step_leaving(&mut self, now: Instant) {
-        if self.way.session.client().is_none() && !self.way.session.is_up() {
+        if self.link.leader.session.client().is_none() && !self.link.is_up() {
             // No server has admitted the client. One that has recorded it will time it out.
             self.life = Life::Left;
-            return self.way.end();
+            return self.link.leader.end();
         }
         let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
         let durable = is_idle && self.items.usage().dirty_items == 0;
-        if self.is_still() && self.orphans.is_empty() && durable {
+        if self.is_still() && self.space.orphans.is_empty() && durable {
             self.loans.close();
             self.ending.quiescing = true;
             if self.is_forgotten() {
@@ -204,8 +204,9 @@ impl Mount<'_> {
             self.ending.farewell_at = self.ending.farewell_at.max(self.locks.believed_until());
         }
         let due = !self.ending.farewell_sent && self.ending.farewell_at <= now;
-        if due && self.way.session.can_request(Kind::Farewell).is_ok() {
-            self.ending.farewell_sent = self.way.session.request(&ClientRequest::Farewell).is_ok();
+        if due && self.link.can_send(Kind::Farewell) {
+            self.ending.farewell_sent =
+                self.link.leader.session.request(&ClientRequest::Farewell).is_ok();
         }
     }
 
@@ -215,9 +216,9 @@ impl Mount<'_> {
     /// fenced, and no server may be left to answer. An earlier leader's block proves nothing, since
     /// the client was recorded after it.
     fn is_forgotten(&self) -> bool {
-        let admitted = self.way.session.term();
+        let admitted = self.link.leader.session.term();
         let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { admitted };
-        self.way.session.client().is_none() || self.way.watcher.is_vacated(since)
+        self.link.leader.session.client().is_none() || self.link.leader.watcher.is_vacated(since)
     }
 
     /// Whether the client is unmounting, has no connection to a server, and has nothing to commit
@@ -226,7 +227,7 @@ impl Mount<'_> {
     #[must_use]
     pub fn lacks_only_farewell(&self) -> bool {
         self.life == Life::Leaving
-            && !self.way.session.is_up()
+            && !self.link.is_up()
             && self.items.usage().dirty_items == 0
             && self.is_quiet()
     }
@@ -239,12 +240,12 @@ impl Mount<'_> {
 
     /// Whether the mount has no operation in progress and no I/O in flight.
     pub(super) fn is_still(&self) -> bool {
-        self.slots.used() == 0
+        self.ops.slots.used() == 0
             && (!self.behind || is_active(Mutant::GivenBackUnwritten))
             && self.transactions.in_flight() == 0
             && self.journal.in_flight() == 0
-            && self.zeroing.in_flight() == 0
-            && self.compactor.is_idle()
+            && self.ops.zeroing.in_flight() == 0
+            && self.space.compactor.is_idle()
     }
 }
 

@@ -112,11 +112,10 @@ impl<'m> Mount<'m> {
         if !is_active(Mutant::FrozenWithoutJournals) {
             self.reader.overlay(frozen.logged);
         }
-        self.feed.learn(seq_stable);
+        self.ops.feed.learn(seq_stable);
         self.transactions.open(seq_open);
-        self.statfs.learn(now, &frozen.numbers);
-        self.way.only_watch();
-        self.looks.begin(now);
+        self.space.statfs.learn(now, &frozen.numbers);
+        self.link.watch_only(now);
         self.frozen = Some(Stand { root, grants: 0 });
         true
     }
@@ -124,16 +123,16 @@ impl<'m> Mount<'m> {
     /// Does the server's work locally.
     pub(super) fn step_frozen(&mut self, now: Instant) -> More {
         let Some(mut server) = self.frozen.filter(|_| !self.has_ended()) else { return More::No };
-        let is_written = |slot: &Slot| self.way.watcher.is_written(*slot);
+        let is_written = |slot: &Slot| self.link.leader.watcher.is_written(*slot);
         if let Some(slot) = Slot::ALL.into_iter().find(is_written)
             && !is_active(Mutant::FrozenWithoutLook)
         {
             self.refuse(now, Refusal::InUse(slot));
             return More::Yes;
         }
-        if self.life == Life::Joining && self.way.watcher.is_deserted(PATIENCE) {
+        if self.life == Life::Joining && self.link.leader.watcher.is_deserted(PATIENCE) {
             self.life = Life::Mounted;
-            self.lease_until = LEASE_END;
+            self.link.lease.grant_locally(LEASE_END);
             self.locks.handle_lease(now, LEASE_END);
             return More::Yes;
         }
@@ -148,14 +147,14 @@ impl<'m> Mount<'m> {
             more = More::Yes;
         }
         self.frozen = Some(server);
-        if core::mem::take(&mut self.root_wanted) {
+        if self.link.lease.take_root_wanted() {
             let known = self.reader.answer_root(&server.root);
             assert!(known.is_ok(), "the root was accepted at the start");
             more = More::Yes;
         }
-        if self.wants_feed() {
-            self.feed.asked();
-            self.feed.answered();
+        if self.ops.wants_feed() {
+            self.ops.feed.asked();
+            self.ops.feed.answered();
             more = More::Yes;
         }
         more

@@ -1,7 +1,44 @@
 //! Space: loans, free-space figures, deletion of orphans, and compaction on behalf of the leader.
 
-pub(super) mod compaction;
-pub(super) mod loans;
-pub(super) mod orphans;
-pub(super) mod reserve_check;
-pub(super) mod statfs;
+mod compaction;
+mod loans;
+mod orphans;
+mod reserve_check;
+mod statfs;
+
+use crate::arena::{Arena, ArenaFull};
+use crate::client::compact::{CompactLimits, Compactor};
+use crate::format::super_block::Super;
+use loans::Pauses;
+use orphans::{Orphans, Scan};
+use outrider_hal::Instant;
+use statfs::StatfsCache;
+
+/// State of the mount's space management.
+pub(super) struct Space<'m> {
+    pub(super) statfs: StatfsCache,
+    timers: Pauses,
+    pub(super) orphans: Orphans,
+    scan: Scan,
+    pub(super) compactor: Compactor<'m>,
+    /// No compaction message is sent before this time, because the last one was refused.
+    compact_at: Instant,
+}
+
+impl<'m> Space<'m> {
+    /// Allocates idle state with these compaction limits.
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &CompactLimits,
+        volume: &Super,
+    ) -> Result<Space<'m>, ArenaFull> {
+        Ok(Space {
+            statfs: StatfsCache::new(volume.blocks()),
+            timers: Pauses::default(),
+            orphans: Orphans::default(),
+            scan: Scan::NEW,
+            compactor: Compactor::carve(arena, limits, volume)?,
+            compact_at: Instant(0),
+        })
+    }
+}

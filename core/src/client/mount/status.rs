@@ -81,7 +81,7 @@ impl Mount<'_> {
     pub fn state(&self) -> MountState {
         match self.life {
             Life::Joining => MountState::Joining,
-            Life::Mounted if self.suspended => MountState::Suspended,
+            Life::Mounted if self.link.lease.is_expired() => MountState::Suspended,
             Life::Mounted => MountState::Mounted,
             Life::Leaving => MountState::Leaving,
             Life::Left => MountState::Left,
@@ -99,7 +99,7 @@ impl Mount<'_> {
     /// The error from the last server that refused the client, if none has admitted it since.
     #[must_use]
     pub fn turned_away(&self) -> Option<ErrorCode> {
-        self.way.turned_away()
+        self.link.leader.turned_away()
     }
 
     /// Whether the farewell is complete: the servers keep nothing for the client, and it has no I/O
@@ -112,22 +112,24 @@ impl Mount<'_> {
     /// When the lease expires; `None` unless the mount may submit I/O and return read results.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
-        self.may_submit().then_some(self.lease_until)
+        self.may_submit().then_some(self.link.lease.until())
     }
 
     /// Whether neither the mount nor the platform has a transfer in flight.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
-            || self.zeroing.in_flight() > 0;
-        !transfers && !self.behind && self.slots.oldest(|stage| *stage == Stage::Moving).is_none()
+            || self.ops.zeroing.in_flight() > 0;
+        !transfers
+            && !self.behind
+            && self.ops.slots.oldest(|stage| *stage == Stage::Moving).is_none()
     }
 
     /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters {
-            compaction: self.compactor.counters(),
+            compaction: self.space.compactor.counters(),
             journal: self.journal.counters(),
             ..self.counters
         }
@@ -142,13 +144,13 @@ impl Mount<'_> {
     /// The client id, once a server has assigned one.
     #[must_use]
     pub fn client(&self) -> Option<ClientId> {
-        self.way.session.client()
+        self.link.leader.session.client()
     }
 
     /// Number of operations in progress.
     #[must_use]
     pub fn requests(&self) -> usize {
-        self.slots.used()
+        self.ops.slots.used()
     }
 
     /// The newest known root.
@@ -161,7 +163,7 @@ impl Mount<'_> {
     /// it.
     #[must_use]
     pub fn stable(&self) -> Seq {
-        self.feed.stable()
+        self.ops.feed.stable()
     }
 
     /// The cluster locks that it holds or waits for.
@@ -171,7 +173,7 @@ impl Mount<'_> {
 
     /// The file locks that this host's programs hold.
     pub fn file_locks(&self) -> impl Iterator<Item = &FileLock> {
-        self.file_locks.held()
+        self.locking.file_locks.held()
     }
 
     /// Inodes that are looked up, open, or worked on.

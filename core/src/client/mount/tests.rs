@@ -250,7 +250,7 @@ impl Rig {
     fn connect(&mut self) {
         let stream = StreamId(self.streams + 1);
         let is_there = !self.script.gone && !self.script.silent;
-        if is_there && self.mount.way.greet(self.now, stream) {
+        if is_there && self.mount.link.leader.greet(self.now, stream) {
             self.streams += 1;
             self.stream = Some(stream);
             assert_eq!(self.sessions.accept(self.now, stream, [self.streams as u8; 16]), Ok(None));
@@ -398,7 +398,7 @@ impl Rig {
 
     /// Triggers a transaction although nothing is dirty.
     fn want_durable(&mut self) {
-        self.mount.due.for_lock = true;
+        self.mount.commit.request_for_revoke();
     }
 
     fn evict(&mut self) {
@@ -430,7 +430,10 @@ fn messages_are_handled_while_the_session_is_full() {
     rig.grant();
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.answers.len(), 4);
-    assert!(rig.mount.way.session.can_request(Kind::LockAsk).is_err(), "the session is full");
+    assert!(
+        rig.mount.link.leader.session.can_request(Kind::LockAsk).is_err(),
+        "the session is full"
+    );
     rig.revoke();
     rig.run(Duration::from_secs(1));
     rig.script.busy = false;
@@ -559,7 +562,7 @@ fn snapshot_mount_unmounts_at_once() {
 fn statfs_is_answered_without_a_server() {
     let mut rig = Rig::mounted();
     rig.script.gone = true;
-    rig.mount.way.session.disconnect();
+    rig.mount.link.leader.session.disconnect();
     assert!(rig.submit(2, Op::Statfs));
     rig.run(STEP);
     assert_eq!(rig.answers, [(RequestId(2), Ok(()))]);
@@ -643,12 +646,12 @@ fn dirty_budget_waiter_needs_no_second_transaction() {
         rig.run(STEP);
     }
     assert!(rig.mount.usage().dirty_items > 0);
-    let (at, transactions) = (rig.mount.slots.oldest(|_| true).unwrap(), rig.transactions);
-    rig.mount.slots.stand(at, Stage::Parked(Park::Durable));
+    let (at, transactions) = (rig.mount.ops.slots.oldest(|_| true).unwrap(), rig.transactions);
+    rig.mount.ops.slots.stand(at, Stage::Parked(Park::Durable));
     rig.run(STEP * 10);
     assert_eq!(rig.mount.usage().dirty_items, 0);
     assert_eq!(rig.transactions, transactions);
-    assert!(!rig.mount.slots.waits(|park| *park == Park::Durable));
+    assert!(!rig.mount.ops.slots.waits(|park| *park == Park::Durable));
 }
 
 #[test]
@@ -678,7 +681,7 @@ fn loan_purpose_is_not_resent_to_a_server_without_the_feature() {
         returned: PoolParts::default(),
     };
     rig.mount.loans.close();
-    rig.mount.way.session.request(&ClientRequest::Loan(request)).unwrap();
+    rig.mount.link.leader.session.request(&ClientRequest::Loan(request)).unwrap();
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.loans, 1);
 }
@@ -761,13 +764,13 @@ fn waits(life: MountState, held: Term, vacant: bool) -> bool {
     assert_eq!(rig.mount.state(), life);
     let ballot = Some(stopped(held, vacant));
     rig.script = Script { gone: true, ballot, ..rig.script };
-    rig.mount.way.session.disconnect();
+    rig.mount.link.leader.session.disconnect();
     rig.run(Duration::from_secs(60));
     let ended = rig.mount.has_parted();
     let end = if life == MountState::Leaving && ended { MountState::Left } else { life };
     assert_eq!(rig.mount.state(), end);
     // The search for a leader stops when the farewell is complete.
-    assert_eq!(rig.mount.way.watcher.is_looking(), !ended);
+    assert_eq!(rig.mount.link.leader.watcher.is_looking(), !ended);
     !ended
 }
 
@@ -805,7 +808,7 @@ fn farewell_is_retried_until_acknowledged() {
         }
         assert!(rig.farewells > 3 && rig.farewells < 30, "{}", rig.farewells);
         // Connections break meanwhile.
-        rig.mount.way.session.disconnect();
+        rig.mount.link.leader.session.disconnect();
         rig.run(Duration::from_secs(3));
         rig.script.farewells = None;
         rig.run(Duration::from_secs(3));

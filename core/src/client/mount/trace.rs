@@ -33,7 +33,7 @@ impl<'m> Traced<'m> for Mount<'m> {
         self.locks.phase_log.is_enabled = self.trace.tracer.is_enabled();
         self.trace.state = None;
         self.trace_changes(now);
-        for at in 0..self.slots.count() as usize {
+        for at in 0..self.ops.slots.count() as usize {
             if self.is_request(at) {
                 let (id, (op, ino), pid) = self.describe_request(at);
                 self.emit(now, TraceEvent::RequestPending { id, op, ino, pid });
@@ -75,13 +75,15 @@ impl Mount<'_> {
         if self.trace.state.replace(state) != Some(state) {
             self.emit(now, TraceEvent::MountStateChanged { state: state_name(state) });
         }
-        if core::mem::replace(&mut self.trace.lease_until, self.lease_until) != self.lease_until {
-            let ms_left = self.lease_until.since(now).as_millis() as u64;
+        if core::mem::replace(&mut self.trace.lease_until, self.link.lease.until())
+            != self.link.lease.until()
+        {
+            let ms_left = self.link.lease.until().since(now).as_millis() as u64;
             self.emit(now, TraceEvent::LeaseExtended { ms_left });
         }
         let is_writing = self.journal.is_writing();
         if core::mem::replace(&mut self.trace.is_journal_writing, is_writing) != is_writing {
-            let waiters = self.slots.waiting(|park| matches!(park, Park::Synced { .. })) as u64;
+            let waiters = self.ops.slots.waiting(|park| matches!(park, Park::Synced { .. })) as u64;
             let event = match is_writing {
                 true => TraceEvent::JournalWriteStarted { waiters },
                 false => TraceEvent::JournalWriteFinished {},
@@ -92,12 +94,12 @@ impl Mount<'_> {
 
     /// Whether the slot holds a request of the driver, and not background work.
     fn is_request(&mut self, at: usize) -> bool {
-        self.slots.stage(at) != Stage::Free && self.slots.body(at).deletes.is_none()
+        self.ops.slots.stage(at) != Stage::Free && self.ops.slots.body(at).deletes.is_none()
     }
 
     fn describe_request(&mut self, at: usize) -> (u64, (&'static str, Option<Ino>), u32) {
-        let id = self.slots.id(at).0;
-        let request = &self.slots.body(at).request;
+        let id = self.ops.slots.id(at).0;
+        let request = &self.ops.slots.body(at).request;
         (id, describe_op(&request.op), request.caller.pid)
     }
 
@@ -117,9 +119,9 @@ impl Mount<'_> {
         if !self.trace.tracer.is_enabled() || !self.is_request(at) {
             return;
         }
-        let id = self.slots.id(at).0;
-        let is_transfer = matches!(self.slots.body(at).say, Some(Say::Transfer(_)));
-        let on = match self.slots.stage(at) {
+        let id = self.ops.slots.id(at).0;
+        let is_transfer = matches!(self.ops.slots.body(at).say, Some(Say::Transfer(_)));
+        let on = match self.ops.slots.stage(at) {
             Stage::Ready | Stage::Said if !self.may_submit() => "lease",
             Stage::Said if is_transfer => "data-io",
             Stage::Free | Stage::Ready | Stage::Said => return,
@@ -139,7 +141,7 @@ impl Mount<'_> {
     pub(super) fn trace_result(&mut self, at: usize, result: &Result<Reply, OpError>) {
         if self.trace.tracer.is_enabled() {
             let result = result.as_ref().map_or_else(|error| errno_name(*error), |_| "ok");
-            let event = TraceEvent::RequestFinished { id: self.slots.id(at).0, result };
+            let event = TraceEvent::RequestFinished { id: self.ops.slots.id(at).0, result };
             self.emit(self.trace.tracer.now(), event);
         }
     }
@@ -196,11 +198,12 @@ impl Mount<'_> {
         if !self.trace.tracer.is_enabled() {
             return;
         }
-        let trigger = if self.due.for_lock {
+        let trigger = if self.commit.is_revoke_waiting() {
             "revoke"
         } else if self.syncs_need_server() {
             "sync"
-        } else if self.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. })) {
+        } else if self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
+        {
             "request"
         } else {
             "background"

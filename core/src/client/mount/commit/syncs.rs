@@ -28,7 +28,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(30);
 
 /// State of sync scheduling.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::client::mount) struct Company {
+pub(super) struct Company {
     /// When the last entry was started.
     began: Instant,
     /// Number of syncs that were waiting when it completed.
@@ -52,8 +52,8 @@ impl<'m> Mount<'m> {
     /// Starts to make all changes so far durable, as syncfs(2) requires. Returns the ticket for
     /// [`poll_sync`](Self::poll_sync). A caller that stops waiting need not cancel anything.
     pub fn begin_sync(&mut self) -> u64 {
-        self.company.wanted = self.items.edits();
-        self.company.wanted
+        self.commit.group.wanted = self.items.edits();
+        self.commit.group.wanted
     }
 
     /// The result of a whole-mount sync, or `None` while it is in progress. May change after each
@@ -73,7 +73,7 @@ impl<'m> Mount<'m> {
     /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the
     /// window in which a crash loses changes; it does not close it.
     pub fn sync_when_idle(&mut self) {
-        self.company.when_idle = !is_active(Mutant::IdleNotSynced);
+        self.commit.group.when_idle = !is_active(Mutant::IdleNotSynced);
     }
 
     /// Whether the first `edits` edits are durable.
@@ -83,8 +83,8 @@ impl<'m> Mount<'m> {
 
     /// Starts an idle sync or a journal write if one is due.
     pub(in crate::client::mount) fn step_syncs(&mut self, now: Instant) -> More {
-        if self.company.edits != self.items.edits() {
-            (self.company.edits, self.company.edited_at) = (self.items.edits(), now);
+        if self.commit.group.edits != self.items.edits() {
+            (self.commit.group.edits, self.commit.group.edited_at) = (self.items.edits(), now);
         }
         if self.idle_timeout().is_some_and(|at| at <= now) {
             self.begin_sync();
@@ -93,19 +93,19 @@ impl<'m> Mount<'m> {
         if self.log_timeout().is_none_or(|at| at > now) {
             return More::No;
         }
-        let wants_all = !self.is_synced(self.company.wanted)
-            || self.slots.waits(|park| *park == Park::Synced { data_only: false });
+        let wants_all = !self.is_synced(self.commit.group.wanted)
+            || self.ops.slots.waits(|park| *park == Park::Synced { data_only: false });
         if wants_all || self.fs.needed_for_data() > self.journal.synced().all {
             let since_ms = self.dirty_since_ms(now);
             self.journal.log(&mut self.items, &mut self.loans, since_ms);
         } else {
             self.journal.flush_data(self.items.edits());
         }
-        self.company.began = now;
+        self.commit.group.began = now;
         if self.journal.is_writing() {
             return More::No;
         }
-        self.slots.wake(syncs);
+        self.ops.slots.wake(syncs);
         More::Yes
     }
 
@@ -117,12 +117,12 @@ impl<'m> Mount<'m> {
     /// When the next idle sync starts, unless another change comes first.
     fn idle_timeout(&self) -> Option<Instant> {
         let is_stranded = self.life == Life::Leaving
-            && !self.way.session.is_up()
+            && !self.link.is_up()
             && !is_active(Mutant::UnmountNotLogged);
         let edits = self.items.edits();
-        let is_needed = self.company.wanted < edits && !self.is_synced(edits);
-        ((self.company.when_idle || is_stranded) && is_needed && self.may_submit())
-            .then(|| self.company.edited_at.plus(IDLE_DELAY))
+        let is_needed = self.commit.group.wanted < edits && !self.is_synced(edits);
+        ((self.commit.group.when_idle || is_stranded) && is_needed && self.may_submit())
+            .then(|| self.commit.group.edited_at.plus(IDLE_DELAY))
     }
 
     /// When the journal is written next, unless more syncs arrive.
@@ -130,17 +130,18 @@ impl<'m> Mount<'m> {
         if !self.may_submit() || !self.journal.can_log() || self.journal.is_writing() {
             return None;
         }
-        match self.slots.waiting(syncs) {
-            _ if !self.is_synced(self.company.wanted) => Some(Instant(0)),
+        match self.ops.slots.waiting(syncs) {
+            _ if !self.is_synced(self.commit.group.wanted) => Some(Instant(0)),
             0 => None,
-            count if count < self.company.count => Some(self.company.until),
+            count if count < self.commit.group.count => Some(self.commit.group.until),
             _ => Some(Instant(0)),
         }
     }
 
     /// Whether a sync is waiting that the journal cannot serve.
     pub(in crate::client::mount) fn syncs_need_server(&self) -> bool {
-        !self.journal.can_log() && (self.slots.waits(syncs) || !self.is_synced(self.company.wanted))
+        !self.journal.can_log()
+            && (self.ops.slots.waits(syncs) || !self.is_synced(self.commit.group.wanted))
     }
 
     /// Passes the journal's loan to the journal, once there is one.
@@ -151,17 +152,17 @@ impl<'m> Mount<'m> {
     }
 
     /// Closes the journal's open transaction, whose commit has just begun.
-    pub(in crate::client::mount) fn close_journal(&mut self, now: Instant) {
+    pub(super) fn close_journal(&mut self, now: Instant) {
         let (named, since_ms) = (self.transactions.named(), self.dirty_since_ms(now));
         let entries = self.journal.close(&mut self.items, named, since_ms);
         self.transactions.void(entries);
     }
 
     /// Voids the committed transaction's entries, and wakes its waiters.
-    pub(in crate::client::mount) fn void_journal(&mut self) {
+    pub(super) fn void_journal(&mut self) {
         self.journal.on_recorded();
-        self.resume_walks();
-        self.slots.wake(syncs);
+        self.ops.resume_walks(self.journal.recorded());
+        self.ops.slots.wake(syncs);
     }
 
     /// Handles the completion of a journal request.
@@ -169,9 +170,10 @@ impl<'m> Mount<'m> {
         if !self.journal.handle_completion(done) {
             return;
         }
-        self.company.count = self.slots.waiting(syncs);
-        self.company.until = now.plus((now.since(self.company.began) / 2).min(GATHER_MAX));
-        self.slots.wake(syncs);
+        self.commit.group.count = self.ops.slots.waiting(syncs);
+        self.commit.group.until =
+            now.plus((now.since(self.commit.group.began) / 2).min(GATHER_MAX));
+        self.ops.slots.wake(syncs);
         if is_active(Mutant::LoggedFreesLock) {
             self.locks.on_durable(now, self.transactions.seq().unwrap_or_default());
         }
@@ -179,7 +181,7 @@ impl<'m> Mount<'m> {
 
     /// Wall-clock time of the open transaction's oldest change; 0 if the clock is unknown.
     fn dirty_since_ms(&self, now: Instant) -> u64 {
-        let age = now.since(self.due.dirty_since.unwrap_or(now));
-        self.introduction.clock_ms(now).saturating_sub(age.as_millis() as u64)
+        let age = now.since(self.commit.schedule.dirty_since.unwrap_or(now));
+        self.link.clock_ms(now).saturating_sub(age.as_millis() as u64)
     }
 }

@@ -6,15 +6,15 @@
 //! | trigger | reason |
 //! |---|---|
 //! | an operation waits for a commit | the dirty budget is exhausted |
-//! | a sync that the journal cannot serve | fsync, syncfs or idle sync: see [`syncs`](super::syncs) |
+//! | a sync that the journal cannot serve | fsync, syncfs or idle sync: see `syncs` |
 //! | its half of the journal is nearly full | logging continues in the other half |
 //! | a change feed is read on this client | the feed must show what was synced |
 //! | a lock is revoked | its dirty items must be committed first |
 //! | half of the dirty budget is used | changes continue while that half is written |
 //! | the used or freed extents nearly fill a transaction | no change has to wait |
-//! | the oldest change reaches [`MountTiming::dirty_age`](crate::client::mount::MountTiming) | bounds the loss in a crash |
-//! | it reaches [`SPACE_AGE`], and much space was used or freed | other clients' statfs stays current |
-//! | blocks were freed, and a request waits for space | see [`loans`](crate::client::mount::space::loans) |
+//! | the oldest change reaches `MountTiming::dirty_age` | bounds the loss in a crash |
+//! | it reaches [`SPACE_AGE`], and much space was used or freed | keeps others' statfs current |
+//! | blocks were freed, and a request waits for space | see `space::loans` |
 //! | other clients commit while this one is idle | advances its sequence number: see `feed` |
 //! | the client unmounts | everything must be committed |
 //!
@@ -23,8 +23,11 @@
 //! for longer extents, which a fragmented volume may not have.
 
 use crate::client::mount::ops::slots::Park;
-use crate::client::mount::{Life, Mount};
-use crate::format::wire::ErrorCode;
+use crate::client::mount::{Life, Mount, Violation};
+use crate::client::transaction::{Durable, NotNow};
+use crate::format::wire::message::ClientRequest;
+use crate::format::wire::{ErrorCode, Kind};
+use crate::node::More;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -33,21 +36,23 @@ use outrider_hal::Instant;
 const SPACE_AGE: Duration = Duration::from_millis(600);
 /// Threshold for [`SPACE_AGE`], in blocks: 1 MiB.
 const SPACE_MUCH: u64 = 256;
+/// Items copied for a snapshot, or cleaned after one, per step.
+const COPY_BUDGET: u32 = 512;
 
 /// Triggers and delays of the next transaction.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::client::mount) struct Due {
+pub(super) struct Due {
     /// When the oldest uncommitted change was made.
-    pub(in crate::client::mount) dirty_since: Option<Instant>,
+    pub(super) dirty_since: Option<Instant>,
     /// A revoke waits for a commit.
-    pub(in crate::client::mount) for_lock: bool,
+    pub(super) for_lock: bool,
     /// No transaction begins or is resent before this time, because the last attempt failed or was
     /// refused.
-    pub(in crate::client::mount) not_before: Instant,
+    not_before: Instant,
     /// The last transaction lacked run blocks. None begins before this time, unless a loan arrives.
-    pub(in crate::client::mount) room_at: Instant,
+    pub(super) room_at: Instant,
     /// Until this time, freed blocks are committed at once because a request waits for them.
-    pub(in crate::client::mount) hurries_until: Instant,
+    pub(super) hurries_until: Instant,
 }
 
 impl Due {
@@ -60,15 +65,15 @@ impl Due {
 impl Mount<'_> {
     /// Updates the failure delay, the dirty age and the dirty budget. Returns true if more budget
     /// is available than when `before` items were dirty.
-    pub(in crate::client::mount) fn has_more_budget(&mut self, now: Instant, before: u32) -> bool {
+    fn has_more_budget(&mut self, now: Instant, before: u32) -> bool {
         while self.transactions.poll_failure().is_some() {
             self.journal.on_failed();
-            self.due.not_before = now.plus(self.config.timing.retry);
+            self.commit.schedule.not_before = now.plus(self.config.timing.retry);
         }
         if self.items.usage().dirty_items == 0 {
-            self.due.dirty_since = None;
-        } else if self.due.dirty_since.is_none() {
-            self.due.dirty_since = Some(now);
+            self.commit.schedule.dirty_since = None;
+        } else if self.commit.schedule.dirty_since.is_none() {
+            self.commit.schedule.dirty_since = Some(now);
         }
         let is_wider = self.narrow_dirty_budget();
         // Committed items count as dirty until the item cache has cleaned them.
@@ -76,8 +81,9 @@ impl Mount<'_> {
     }
 
     /// Whether a trigger applies and no delay does.
-    pub(in crate::client::mount) fn is_transaction_due(&self, now: Instant) -> bool {
-        if !self.may_submit() || self.journal.is_writing() || self.due.begins_at() > now {
+    fn is_transaction_due(&self, now: Instant) -> bool {
+        if !self.may_submit() || self.journal.is_writing() || self.commit.schedule.begins_at() > now
+        {
             return false;
         }
         let (usage, (items_max, chunks_max)) = (self.items.usage(), self.items.dirty_max());
@@ -86,15 +92,15 @@ impl Mount<'_> {
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || self.loans.is_transaction_wanted()
-            || (self.due.hurries_until > now && self.loans.blocks.freed.count() > 0)
+            || (self.commit.schedule.hurries_until > now && self.loans.blocks.freed.count() > 0)
             || self.dirty_until().is_some_and(|at| at <= now)
             || self.pass_time().is_some_and(|at| at <= now)
             || (self.life == Life::Leaving && usage.dirty_items > 0)
     }
 
     fn is_transaction_awaited(&self) -> bool {
-        self.due.for_lock
-            || self.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
+        self.commit.schedule.for_lock
+            || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
             || self.syncs_need_server()
     }
 
@@ -105,16 +111,16 @@ impl Mount<'_> {
             SPACE_MUCH.. => self.config.timing.dirty_age.min(SPACE_AGE),
             _ => self.config.timing.dirty_age,
         };
-        self.due.dirty_since.map(|since| since.plus(age))
+        self.commit.schedule.dirty_since.map(|since| since.plus(age))
     }
 
     /// When the next transaction begins without a new trigger, or a refused one is resent.
     pub(in crate::client::mount) fn transaction_timeout(&self) -> Option<Instant> {
-        if !self.works() || self.suspended {
+        if !self.works() || self.link.lease.is_expired() {
             return None;
         }
         if !self.transactions.is_idle() {
-            return self.can_send_transaction().then_some(self.due.not_before);
+            return self.can_send_transaction().then_some(self.commit.schedule.not_before);
         }
         if self.journal.is_writing() {
             return None;
@@ -122,7 +128,7 @@ impl Mount<'_> {
         let asked = self.is_transaction_awaited();
         let times = [self.dirty_until(), self.pass_time()];
         let at = if asked { Some(Instant(0)) } else { times.into_iter().flatten().min() };
-        at.map(|at| at.max(self.due.begins_at()))
+        at.map(|at| at.max(self.commit.schedule.begins_at()))
     }
 
     pub(in crate::client::mount) fn on_transaction_refused(
@@ -131,7 +137,94 @@ impl Mount<'_> {
         error: ErrorCode,
     ) {
         self.transactions.handle_refused(&mut self.items, &mut self.loans, error);
-        self.due.not_before = now.plus(self.config.timing.retry);
+        self.commit.schedule.not_before = now.plus(self.config.timing.retry);
         self.note_transaction_refused(now, error);
+    }
+
+    /// Advances the transaction in progress, and begins the next when one is due.
+    pub(in crate::client::mount) fn step_transaction(&mut self, now: Instant) -> More {
+        let dirty = self.items.usage().dirty_items;
+        let mut more = self.transactions.step(&mut self.items, &mut self.loans, COPY_BUDGET);
+        let is_drained = more == More::No;
+        if self.has_more_budget(now, dirty) {
+            self.ops.slots.wake(|park| *park == Park::Durable);
+            more = More::Yes;
+        }
+        let begins = is_drained && self.transactions.is_idle() && self.is_transaction_due(now);
+        if begins && self.begin_transaction(now) == More::Yes {
+            more = More::Yes;
+        }
+        if !self.transactions.is_copying() && self.ops.slots.waits(|park| *park == Park::Snapshot) {
+            self.ops.slots.wake(|park| *park == Park::Snapshot);
+            return More::Yes;
+        }
+        more
+    }
+
+    fn begin_transaction(&mut self, now: Instant) -> More {
+        match self.transactions.begin(&mut self.items, &mut self.loans, self.root) {
+            Ok(begun) => {
+                self.trace_transaction_started(now);
+                self.close_journal(now);
+                self.commit.schedule.for_lock = false;
+                self.commit.schedule.dirty_since = None;
+                self.ops.feed.passes(now, begun.is_none());
+                if begun.is_none() {
+                    self.on_durable(now);
+                }
+                More::Yes
+            }
+            Err(NotNow::Closed | NotNow::Busy) => More::No,
+            Err(NotNow::Loan) => {
+                self.commit.schedule.room_at = now.plus(self.config.timing.retry);
+                More::No
+            }
+        }
+    }
+
+    /// Whether a transaction is ready, and the session can take it.
+    fn can_send_transaction(&self) -> bool {
+        self.transactions.is_unsent()
+            && !self.link.lease.is_expired()
+            && !self.ending.quiescing
+            && self.link.is_up()
+            && self.link.can_send(Kind::Transaction)
+    }
+
+    /// Sends the transaction once it is on the device.
+    pub(in crate::client::mount) fn send_transaction(&mut self, now: Instant) {
+        if self.can_send_transaction()
+            && self.commit.schedule.not_before <= now
+            && let Some(transaction) = self.transactions.message()
+            && self.link.send(&ClientRequest::Transaction(transaction))
+        {
+            self.trace_transaction_sent(now, transaction.number);
+            self.counters.transactions += 1;
+            self.transactions.handle_sent();
+        }
+    }
+
+    /// Handles the server's acknowledgement of a transaction; `done` is `None` for a duplicate.
+    pub(in crate::client::mount) fn on_transaction_done(
+        &mut self,
+        now: Instant,
+        done: Option<Durable>,
+    ) -> Result<(), Violation> {
+        let Some(done) = done else { return Ok(()) };
+        self.counters.transactions_durable += 1;
+        self.trace_transaction_durable(now, &done);
+        self.void_journal();
+        self.note_transaction_done();
+        self.note_root(&done.root)?;
+        self.ops.feed.learn(done.stable);
+        self.ops.feed.passed(&done.root);
+        self.on_durable(now);
+        Ok(())
+    }
+
+    /// Notifies the locks and the waiting operations of a commit.
+    fn on_durable(&mut self, now: Instant) {
+        self.locks.on_durable(now, self.transactions.durable());
+        self.ops.slots.wake(|park| *park == Park::Durable);
     }
 }

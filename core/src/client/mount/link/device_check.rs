@@ -20,6 +20,7 @@
 //! * A read-only mount does not check the [head](crate::format::head): it may be salvaging what is
 //!   left.
 
+use super::Link;
 use crate::arena::{Arena, ArenaFull};
 use crate::client::mount::Mount;
 use crate::client::mount::shutdown::Refusal;
@@ -89,7 +90,7 @@ impl<'m> Looks<'m> {
     /// Number of block request tags.
     pub(in crate::client::mount) const TAGS: u64 = 1;
 
-    pub(in crate::client::mount) fn carve(
+    pub(super) fn carve(
         arena: &mut Arena<'m>,
         volume: Volume,
         lease: Duration,
@@ -114,16 +115,12 @@ impl<'m> Looks<'m> {
     }
 
     /// Starts to check only the volume's identity, without a leader.
-    pub(in crate::client::mount) fn begin(&mut self, now: Instant) {
+    pub(super) fn begin(&mut self, now: Instant) {
         (self.slot, self.due) = (Some(Slot::ALL[0]), now);
     }
 
     /// Handles admission by a leader that was seen to write, and was greeted at `greeted_at`.
-    pub(in crate::client::mount) fn welcomed(
-        &mut self,
-        leader: Option<Leader>,
-        greeted_at: Instant,
-    ) {
+    pub(super) fn welcomed(&mut self, leader: Option<Leader>, greeted_at: Instant) {
         self.proven_at = self.proven_at.max(greeted_at);
         self.due = greeted_at.plus(self.period);
         if let Some(leader) = leader {
@@ -134,19 +131,16 @@ impl<'m> Looks<'m> {
     }
 
     /// The latest time after which the leader is known to have written to the device.
-    pub(in crate::client::mount) fn proven_at(&self) -> Instant {
+    pub(super) fn proven_at(&self) -> Instant {
         self.proven_at
     }
 
     /// When the next read is due.
-    pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
+    fn poll_timeout(&self) -> Option<Instant> {
         (self.slot.is_some() && self.block.is_some()).then_some(self.due)
     }
 
-    pub(in crate::client::mount) fn poll_request(
-        &mut self,
-        now: Instant,
-    ) -> Option<BlockRequest<'m>> {
+    fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         self.poll_timeout().filter(|due| *due <= now)?;
         let blkno = match self.next {
             Next::Quorum => {
@@ -211,10 +205,32 @@ impl<'m> Looks<'m> {
     }
 }
 
+impl Link<'_> {
+    /// Disconnects from a leader that answers but has not been seen to write to this device for a
+    /// whole lease. It is greeted again only once it is.
+    pub(super) fn check_leader_writes(
+        &mut self,
+        now: Instant,
+        lease: Duration,
+        is_operating: bool,
+    ) {
+        let is_served = self.is_up();
+        if core::mem::replace(&mut self.device_check.was_served, is_served) && !is_served {
+            // Servers check more often, and this one may have exited because its check failed.
+            self.device_check.due = self.device_check.due.min(now);
+        }
+        let is_unseen = self.device_check.proven_at().plus(lease) <= now;
+        let is_unseen = is_unseen && !is_active(Mutant::MountWithoutLook);
+        if is_operating && self.is_up() && is_unseen {
+            self.leader.session.disconnect();
+        }
+    }
+}
+
 impl<'m> Mount<'m> {
     /// Handles the completion of a device check's read.
     pub(in crate::client::mount) fn on_look(&mut self, now: Instant, done: Completion<'m>) {
-        match self.looks.handle_completion(done, !self.config.read_only) {
+        match self.link.device_check.handle_completion(done, !self.config.read_only) {
             _ if self.has_ended() || is_active(Mutant::MountWithoutLook) => {}
             Shown::Nothing => {}
             Shown::Written => self.extend_lease(now),
@@ -224,27 +240,11 @@ impl<'m> Mount<'m> {
 
     /// The device check's next read, unless the mount has ended.
     pub(in crate::client::mount) fn poll_look(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
-        if self.has_ended() { None } else { self.looks.poll_request(now) }
+        if self.has_ended() { None } else { self.link.device_check.poll_request(now) }
     }
 
     /// When the next device check is due.
     pub(in crate::client::mount) fn look_timeout(&self) -> Option<Instant> {
-        if self.has_ended() { None } else { self.looks.poll_timeout() }
-    }
-
-    /// Disconnects from a leader that answers but has not been seen to write to this device for a
-    /// whole lease. It is greeted again only once it is.
-    pub(in crate::client::mount) fn judge_leader(&mut self, now: Instant) {
-        let is_served = self.way.session.is_up();
-        if core::mem::replace(&mut self.looks.was_served, is_served) && !is_served {
-            // Servers check more often, and this one may have exited because its check failed.
-            self.looks.due = self.looks.due.min(now);
-        }
-        let lease = self.config.timing.lease;
-        let is_unseen = self.looks.proven_at().plus(lease) <= now;
-        let is_unseen = is_unseen && !is_active(Mutant::MountWithoutLook);
-        if self.works() && self.way.session.is_up() && is_unseen {
-            self.way.session.disconnect();
-        }
+        if self.has_ended() { None } else { self.link.device_check.poll_timeout() }
     }
 }

@@ -94,7 +94,7 @@ pub(in crate::client::mount) struct Way<'m> {
 
 impl<'m> Way<'m> {
     /// Allocates the link. Returns `None` if the timeouts are inconsistent.
-    pub(in crate::client::mount) fn carve(
+    pub(super) fn carve(
         arena: &mut Arena<'m>,
         limits: &ClientSessionLimits,
         config: &MountConfig,
@@ -138,12 +138,12 @@ impl<'m> Way<'m> {
     }
 
     /// When the last greeting was sent.
-    pub(in crate::client::mount) fn greeted_at(&self) -> Instant {
+    pub(super) fn greeted_at(&self) -> Instant {
         self.greeted_at
     }
 
     /// The leader that was last greeted, as its block described it.
-    pub(in crate::client::mount) fn greeted(&self) -> Option<Leader> {
+    pub(super) fn greeted(&self) -> Option<Leader> {
         self.tried
     }
 
@@ -153,7 +153,7 @@ impl<'m> Way<'m> {
     }
 
     /// Handles admission by a leader: stops the search.
-    pub(in crate::client::mount) fn welcomed(&mut self) {
+    pub(super) fn welcomed(&mut self) {
         self.admission_error = None;
         if self.session.is_up() {
             self.watcher.rest();
@@ -161,7 +161,7 @@ impl<'m> Way<'m> {
     }
 
     /// Resets the backoff, because the server has answered.
-    pub(in crate::client::mount) fn proven(&mut self) {
+    pub(super) fn proven(&mut self) {
         self.failures = 0;
     }
 
@@ -174,7 +174,7 @@ impl<'m> Way<'m> {
     }
 
     /// Makes no connections, but keeps reading the quorum blocks.
-    pub(in crate::client::mount) fn only_watch(&mut self) {
+    pub(super) fn only_watch(&mut self) {
         self.end();
         self.watcher.look();
     }
@@ -187,7 +187,7 @@ impl<'m> Way<'m> {
 
     /// Searches for another leader while the current one is unresponsive, and disconnects from a
     /// superseded one.
-    pub(in crate::client::mount) fn step(&mut self, now: Instant) {
+    pub(super) fn step(&mut self, now: Instant) {
         match self.session.doubt_at() {
             Some(at) if at <= now && !self.over => self.watcher.look(),
             Some(_) => self.watcher.rest(),
@@ -270,7 +270,7 @@ impl<'m> Way<'m> {
     }
 
     /// The reason why a connection has ended, if one has. Closes it unless the peer did.
-    pub(in crate::client::mount) fn poll_lost(&mut self, now: Instant) -> Option<End> {
+    pub(super) fn poll_lost(&mut self, now: Instant) -> Option<End> {
         let (stream, end) = self.session.poll_close()?;
         if let End::Refused { error, proven: true } = end {
             self.admission_error = Some(error);

@@ -6,24 +6,20 @@
 //!   capacity may be queued after it.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
-use crate::client::mount::locks::file_locks;
-use crate::client::mount::space::orphans::ASKED_MAX;
 use crate::client::mount::{Life, Mount, Violation};
 use crate::client::transaction::Durable;
+use crate::format::Term;
 use crate::format::key::Key;
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, Inos, LockTell,
+    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockTell,
     ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs,
 };
 use crate::format::wire::{ErrorCode, Kind};
-use crate::format::{Seq, Term};
 use crate::lock::client::Reply;
 use crate::lock::{Held, LockName, Mode, ToClient};
-use crate::mutant::{Mutant, is_active};
 use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
-use zerocopy::little_endian::U64;
 
 /// Messages handled per step.
 const MESSAGES_PER_STEP: u32 = 64;
@@ -59,30 +55,21 @@ enum Answer {
     Recover(Key),
 }
 
-/// A question for the root.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::client::mount) struct RootQuestion {
-    /// When it was made.
-    pub(in crate::client::mount) at: Instant,
-    /// It was made because no known root can be read.
-    pub(in crate::client::mount) wanted: bool,
-}
-
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
     pub(in crate::client::mount) fn step_talk(&mut self, now: Instant) {
-        self.way.session.step(now);
-        self.way.step(now);
-        while let Some(end) = self.way.poll_lost(now) {
+        self.link.leader.session.step(now);
+        self.link.leader.step(now);
+        while let Some(end) = self.link.leader.poll_lost(now) {
             self.on_lost(now, end);
         }
         self.judge_device(now);
-        self.judge_leader(now);
-        while let Some(event) = self.way.session.poll_event() {
+        self.link.check_leader_writes(now, self.config.timing.lease, self.works());
+        while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
-                        self.compactor.handle_server();
+                        self.space.compactor.handle_server();
                         self.begin_file_locks();
                     }
                     self.on_up(now, term);
@@ -105,22 +92,19 @@ impl<'m> Mount<'m> {
         self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.life == Life::Evicted {
             // An evicted client has no locks, and only sends its farewell.
-            return self.way.welcomed();
+            return self.link.leader.welcomed();
         }
         if self.locks.handle_greeting(term, true).is_err() {
             return self.break_off();
         }
-        self.way.welcomed();
-        self.looks.welcomed(self.way.greeted(), self.way.greeted_at());
-        self.renew_lease(now, self.way.greeted_at());
-        self.ask_root_at = now;
-        self.introduction.begin();
+        self.link.on_admitted(now);
+        self.extend_lease(now);
     }
 
     /// Disconnects after a protocol violation.
     pub(in crate::client::mount) fn break_off(&mut self) {
         self.counters.violations += 1;
-        self.way.session.disconnect();
+        self.link.leader.session.disconnect();
     }
 
     fn on_lost(&mut self, now: Instant, end: End) {
@@ -143,31 +127,14 @@ impl<'m> Mount<'m> {
         }
     }
 
-    fn renew_lease(&mut self, now: Instant, sent: Instant) {
-        self.renewed_at = self.renewed_at.max(sent);
-        self.extend_lease(now);
-    }
-
-    /// The lease is as long as what it rests on allows.
-    pub(in crate::client::mount) fn extend_lease(&mut self, now: Instant) {
-        let from = if is_active(Mutant::MountWithoutLook) {
-            self.renewed_at
-        } else {
-            self.renewed_at.min(self.looks.proven_at())
-        };
-        let until = from.plus(self.config.timing.lease);
-        self.lease_until = self.lease_until.max(until);
-        self.locks.handle_lease(now, until);
-    }
-
     /// Handles the next message. Returns false if there is none.
     fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
-        let taken = match self.way.session.head() {
+        let taken = match self.link.leader.session.head() {
             None => return Ok(false),
             Some(Incoming::Answer(_, Outcome::Done(answer))) => {
                 match answer {
                     ServerAnswer::Orphans(unused) => {
-                        self.orphans.answered(|at| unused.contains(at));
+                        self.space.orphans.answered(|at| unused.contains(at));
                         Taken::Recorded
                     }
                     ServerAnswer::Transaction(done) => Taken::Durable(
@@ -177,8 +144,8 @@ impl<'m> Mount<'m> {
                         self.loans.handle_loan(&loan);
                         Taken::Lent
                     }
-                    ServerAnswer::FileLocks(told) => {
-                        file_locks::hear(&mut self.file_locks, &told).map_err(|_| Violation)?;
+                    ServerAnswer::FileLocks(list) => {
+                        self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                         Taken::Recorded
                     }
                     ServerAnswer::Root(now) => Taken::Root(now),
@@ -191,8 +158,8 @@ impl<'m> Mount<'m> {
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Taken::Failed(error),
             Some(Incoming::Request(request)) => match request {
                 ServerRequest::LockTell(tell) => Taken::Told(tell),
-                ServerRequest::FileLockTell(told) => {
-                    file_locks::hear(&mut self.file_locks, &told).map_err(|_| Violation)?;
+                ServerRequest::FileLockTell(list) => {
+                    self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                     Taken::Answer(Answer::FileLockTell)
                 }
                 ServerRequest::Recover(from) => Taken::Answer(Answer::Recover(from.into())),
@@ -207,29 +174,29 @@ impl<'m> Mount<'m> {
                     Taken::Answer(Answer::InUse(used))
                 }
                 ServerRequest::Compact(asked) => {
-                    let begun = self.compactor.handle_compact(&asked);
+                    let begun = self.space.compactor.handle_compact(&asked);
                     Taken::Answer(Answer::Compact(begun))
                 }
             },
         };
-        let Some(ticket) = self.way.session.take(now) else { return Ok(false) };
+        let Some(ticket) = self.link.leader.session.take(now) else { return Ok(false) };
         match taken {
             Taken::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
             Taken::Told(tell) => {
                 self.on_told(now, &tell)?;
-                let told = Outcome::Done(ClientAnswer::LockTell);
-                let _ = self.way.session.answer(ticket, &told);
+                let done = Outcome::Done(ClientAnswer::LockTell);
+                let _ = self.link.leader.session.answer(ticket, &done);
                 return Ok(true);
             }
             Taken::Recorded => {}
             Taken::Lent => self.on_lent(),
             Taken::Durable(done) => self.on_transaction_done(now, done)?,
             Taken::Root(root) => self.on_root(now, &root)?,
-            Taken::Numbers(numbers) => self.statfs.learn(now, &numbers),
+            Taken::Numbers(numbers) => self.space.statfs.learn(now, &numbers),
             Taken::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
             Taken::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
         }
-        self.way.session.recorded(ticket);
+        self.link.leader.session.recorded(ticket);
         Ok(true)
     }
 
@@ -242,12 +209,12 @@ impl<'m> Mount<'m> {
             Answer::Compact(Ok(())) => ClientAnswer::Compact,
             Answer::FileLockTell => ClientAnswer::FileLockTell,
             Answer::Compact(Err(error)) => {
-                let _ = self.way.session.answer(ticket, &Outcome::Failed(*error, None));
+                let _ = self.link.leader.session.answer(ticket, &Outcome::Failed(*error, None));
                 return Ok(());
             }
             Answer::Recover(from) => {
                 let from = ToClient::Recover { from: *from };
-                match self.locks.handle_message(now, self.way.session.term(), &from) {
+                match self.locks.handle_message(now, self.link.leader.session.term(), &from) {
                     Ok(Reply::Batch(_)) => {}
                     Ok(Reply::Nothing) | Err(_) => return Err(Violation),
                 }
@@ -260,7 +227,7 @@ impl<'m> Mount<'m> {
             }
         };
         // This fails only for a stale ticket, whose sender no longer waits.
-        let _ = self.way.session.answer(ticket, &Outcome::Done(answer));
+        let _ = self.link.leader.session.answer(ticket, &Outcome::Done(answer));
         Ok(())
     }
 
@@ -275,7 +242,7 @@ impl<'m> Mount<'m> {
         if let Some(root) = &tell.root {
             self.note_root(root)?;
         }
-        match self.locks.handle_message(now, self.way.session.term(), &message) {
+        match self.locks.handle_message(now, self.link.leader.session.term(), &message) {
             Ok(Reply::Nothing) => Ok(()),
             Ok(Reply::Batch(_)) | Err(_) => Err(Violation),
         }
@@ -289,30 +256,7 @@ impl<'m> Mount<'m> {
         self.reader.set_root(root).map_err(|_| Violation)?;
         self.items.note_root(root.commit);
         self.root = self.root.max(root.commit);
-        self.feed.note_root(root);
-        Ok(())
-    }
-
-    fn on_root(&mut self, now: Instant, told: &RootNow) -> Result<(), Violation> {
-        let Some(question) = self.root_question.take() else { return Err(Violation) };
-        self.note_root(&told.root)?;
-        self.feed.learn(told.seq_stable);
-        self.feed.answered();
-        if question.wanted {
-            self.root_wanted = false;
-            self.reader.answer_root(&told.root).map_err(|_| Violation)?;
-        }
-        self.renew_lease(now, question.at);
-        self.way.proven();
-        if self.transactions.seq().is_none() {
-            if told.seq_open == Seq(0) {
-                return Err(Violation);
-            }
-            self.transactions.open(told.seq_open);
-            if self.life == Life::Joining {
-                self.life = Life::Mounted;
-            }
-        }
+        self.ops.feed.note_root(root);
         Ok(())
     }
 
@@ -321,17 +265,14 @@ impl<'m> Mount<'m> {
         let later = now.plus(self.config.timing.retry);
         match kind {
             Kind::Orphans => {
-                self.orphans.unanswered();
-                self.orphans.ask_later(later);
+                self.space.orphans.unanswered();
+                self.space.orphans.ask_later(later);
                 if self.life == Life::Leaving {
-                    self.orphans.abandon();
+                    self.space.orphans.abandon();
                 }
             }
-            Kind::Statfs => self.statfs.on_failed(later),
-            Kind::Root => {
-                self.root_question = None;
-                self.ask_root_at = later;
-            }
+            Kind::Statfs => self.space.statfs.on_failed(later),
+            Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
                 self.on_loan_refused(now, error);
             }
@@ -348,7 +289,7 @@ impl<'m> Mount<'m> {
 
     /// Sends the requests that are due.
     pub(in crate::client::mount) fn step_questions(&mut self, now: Instant) {
-        if !self.way.session.is_up() {
+        if !self.link.is_up() {
             return;
         }
         if self.ending.quiescing {
@@ -356,49 +297,21 @@ impl<'m> Mount<'m> {
         }
         self.send_lock_messages(now);
         self.send_file_locks();
-        self.step_introduction(now);
-        let due = self.ask_root_at <= now || self.root_wanted || self.wants_feed();
-        if due && self.root_question.is_none() && self.ask(&ClientRequest::Root) {
-            self.counters.roots += 1;
-            self.feed.asked();
-            self.root_question = Some(RootQuestion { at: now, wanted: self.root_wanted });
-            self.ask_root_at = now.plus(self.config.timing.renew);
+        if self.life == Life::Mounted {
+            self.link.send_client_info(now);
         }
+        self.request_root(now);
         self.ask_numbers(now);
         self.ask_about_orphans(now);
     }
 
-    /// Asks the leader how full the volume is. Returns false if the request cannot be sent now.
-    pub(in crate::client::mount) fn request_statfs(&mut self) -> bool {
-        self.way.session.request(&ClientRequest::Statfs).is_ok()
-    }
-
-    /// Sends a request, if there is room for it.
-    fn ask(&mut self, request: &ClientRequest<'_>) -> bool {
-        self.way.session.request(request).is_ok()
-    }
-
     fn send_lock_messages(&mut self, now: Instant) {
-        while self.way.session.can_request(Kind::LockAsk).is_ok() {
+        while self.link.can_send(Kind::LockAsk) {
             let Some(message) = self.locks.poll_message(now) else { return };
-            let sent = self.ask(&ClientRequest::LockAsk(message.emit()));
+            let sent = self.link.send(&ClientRequest::LockAsk(message.emit()));
             assert!(sent, "can_request was checked");
             self.counters.lock_messages += 1;
             self.trace_lock_sent(now, &message);
-        }
-    }
-
-    fn ask_about_orphans(&mut self, now: Instant) {
-        let question = self.orphans.question(now);
-        if question.is_empty() {
-            return;
-        }
-        let records: heapless::Vec<_, ASKED_MAX> =
-            question.iter().map(|ino| U64::new(ino.0)).collect();
-        let Ok(inos) = Inos::new(&records) else { return self.orphans.abandon() };
-        if self.ask(&ClientRequest::Orphans(inos)) {
-            self.counters.orphan_questions += 1;
-            self.orphans.asked();
         }
     }
 }

@@ -35,19 +35,19 @@ struct Door<'m> {
 
 /// A leader's claim, in its answer to a probe, that it has written its quorum block.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::client::mount) struct Claim {
+pub(super) struct Claim {
     /// The leader's slot.
-    pub(in crate::client::mount) slot: Slot,
+    pub(super) slot: Slot,
     /// Where it listens.
-    pub(in crate::client::mount) at: Endpoint,
+    pub(super) at: Endpoint,
     /// The write was after this time.
-    pub(in crate::client::mount) since: Instant,
+    pub(super) since: Instant,
     /// The write was before this time.
-    pub(in crate::client::mount) until: Instant,
+    pub(super) until: Instant,
 }
 
 /// The probes of all voters.
-pub(in crate::client::mount) struct Knocks<'m> {
+pub(super) struct Knocks<'m> {
     targets: [Option<Door<'m>>; SLOTS],
     period: Duration,
     /// When probing starts; `None` while no probe is needed.
@@ -58,7 +58,7 @@ pub(in crate::client::mount) struct Knocks<'m> {
 
 impl<'m> Knocks<'m> {
     /// Allocates a probe for each of the volume's voters.
-    pub(in crate::client::mount) fn carve(
+    pub(super) fn carve(
         arena: &mut Arena<'m>,
         config: &MountConfig,
     ) -> Result<Knocks<'m>, ArenaFull> {
@@ -88,7 +88,7 @@ impl<'m> Knocks<'m> {
 
     /// Updates whether the client lacks a server, whether it was ever admitted, and the slot of a
     /// leader that it has not seen to write.
-    pub(in crate::client::mount) fn step(
+    pub(super) fn step(
         &mut self,
         now: Instant,
         is_lost: bool,
@@ -112,7 +112,7 @@ impl<'m> Knocks<'m> {
     }
 
     /// Cancels all probes.
-    pub(in crate::client::mount) fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         (self.from, self.unseen) = (None, None);
         for target in self.targets.iter_mut().flatten() {
             target.attempt = None;
@@ -122,7 +122,7 @@ impl<'m> Knocks<'m> {
 
     /// If the attempt was a probe's, sends the probe on the new connection and returns true. `lost`
     /// is the term of the leader that the client has lost.
-    pub(in crate::client::mount) fn connected(
+    pub(super) fn connected(
         &mut self,
         now: Instant,
         attempt: u32,
@@ -138,7 +138,7 @@ impl<'m> Knocks<'m> {
     }
 
     /// Handles a failed attempt, if it was a probe's.
-    pub(in crate::client::mount) fn connect_failed(&mut self, attempt: u32) {
+    pub(super) fn connect_failed(&mut self, attempt: u32) {
         if let Some(target) = self.attempted(attempt) {
             target.attempt = None;
         }
@@ -149,15 +149,12 @@ impl<'m> Knocks<'m> {
     }
 
     /// The probe that owns this connection.
-    pub(in crate::client::mount) fn find(&self, stream: StreamId) -> Option<&Knock<'m>> {
+    pub(super) fn find(&self, stream: StreamId) -> Option<&Knock<'m>> {
         self.targets.iter().flatten().map(|target| &target.knock).find(|probe| probe.has(stream))
     }
 
     /// Like `find`, mutably.
-    pub(in crate::client::mount) fn find_mut(
-        &mut self,
-        stream: StreamId,
-    ) -> Option<&mut Knock<'m>> {
+    pub(super) fn find_mut(&mut self, stream: StreamId) -> Option<&mut Knock<'m>> {
         self.targets
             .iter_mut()
             .flatten()
@@ -166,7 +163,7 @@ impl<'m> Knocks<'m> {
     }
 
     /// A connection to be closed.
-    pub(in crate::client::mount) fn poll_close(&mut self, now: Instant) -> Option<StreamId> {
+    pub(super) fn poll_close(&mut self, now: Instant) -> Option<StreamId> {
         self.targets.iter_mut().flatten().find_map(|target| {
             let (stream, _) = target.knock.poll_close()?;
             let slot = target.knock.leads().and_then(|term| Slot::new(term.slot()));
@@ -177,16 +174,12 @@ impl<'m> Knocks<'m> {
     }
 
     /// The claims in the latest answers.
-    pub(in crate::client::mount) fn claims(&self) -> impl Iterator<Item = Claim> + '_ {
+    pub(super) fn claims(&self) -> impl Iterator<Item = Claim> + '_ {
         self.targets.iter().flatten().filter_map(|target| target.claim)
     }
 
     /// The next address to connect to, as attempt `number`.
-    pub(in crate::client::mount) fn poll_connect(
-        &mut self,
-        now: Instant,
-        number: u32,
-    ) -> Option<Endpoint> {
+    pub(super) fn poll_connect(&mut self, now: Instant, number: u32) -> Option<Endpoint> {
         let (from, unseen) = (self.from?, self.unseen);
         let due = |target: &&mut Door<'_>| target.is_free() && target.due_at(from, unseen) <= now;
         let target = self.targets.iter_mut().flatten().find(due)?;
@@ -196,7 +189,7 @@ impl<'m> Knocks<'m> {
     }
 
     /// The next timer.
-    pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let targets = self.targets.iter().flatten();
         let times = targets.filter_map(|target| match (self.from, target.is_free()) {
             (Some(from), true) => Some(target.due_at(from, self.unseen)),

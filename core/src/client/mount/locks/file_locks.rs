@@ -9,10 +9,11 @@
 //!   connection or the lease ends.
 //! * If the client loses its file locks, the mount has ended: all pending and later requests fail.
 
+use super::Locking;
 use crate::client::mount::ops::slots::{Park, Say, Stage};
 use crate::client::mount::{Life, Mount};
 use crate::client::op::{Handle, OpError, Reply, RequestId};
-use crate::file_locks::client::{AskId, FileLockClient, NoPlace, Outcome, Tables, Violation, Want};
+use crate::file_locks::client::{AskId, NoPlace, Outcome, Tables, Violation, Want};
 use crate::file_locks::{FileLock, Message};
 use crate::format::wire::Kind;
 use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_LARGE_LOCK_TABLES};
@@ -20,6 +21,19 @@ use crate::format::wire::message::{ClientRequest, FILE_LOCKS_MAX, FileLockList, 
 use crate::format::{ClientId, Ino};
 use heapless::Vec;
 use outrider_hal::Instant;
+
+impl Locking<'_> {
+    /// Applies the leader's file lock messages.
+    pub(in crate::client::mount) fn on_file_lock_messages(
+        &mut self,
+        list: &FileLockList<'_>,
+    ) -> Result<(), Violation> {
+        for record in list.records() {
+            self.file_locks.handle(&Message::parse(record).map_err(|_| Violation)?)?;
+        }
+        Ok(())
+    }
+}
 
 impl Mount<'_> {
     /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
@@ -32,35 +46,31 @@ impl Mount<'_> {
         lock: &FileLock,
     ) -> Result<(), NoPlace> {
         let user = self.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
-        self.file_locks.begin(AskId(id.0), user, want, lock)?;
+        self.locking.file_locks.begin(AskId(id.0), user, want, lock)?;
         match self.life {
             Life::Joining | Life::Mounted | Life::Leaving => {}
-            Life::Left | Life::Evicted | Life::Refused => self.file_locks.lose(),
+            Life::Left | Life::Evicted | Life::Refused => self.locking.file_locks.lose(),
         }
         Ok(())
     }
 
     /// Interrupts a waiting lock request. Its answer follows soon.
     pub(in crate::client::mount) fn cancel_file_lock(&mut self, id: RequestId) {
-        self.file_locks.cancel(AskId(id.0), self.reaches_leader());
-    }
-
-    fn reaches_leader(&self) -> bool {
-        self.way.session.is_up() && !self.suspended
+        self.locking.file_locks.cancel(AskId(id.0), self.link.reaches_leader());
     }
 
     /// Releases a process's fcntl(2) locks on a file, because it has closed a descriptor. The
     /// following [`Flush`](crate::client::op::Op::Flush) waits for the leader's acknowledgement.
     /// Locks owned by an open file end with its [`Release`](crate::client::op::Op::Release).
     pub fn close_file_locks(&mut self, ino: Ino, owner: u64) {
-        self.file_locks.close(ino, owner);
+        self.locking.file_locks.close(ino, owner);
     }
 
     /// The next answer to a lock request.
     pub(in crate::client::mount) fn poll_file_lock(
         &mut self,
     ) -> Option<(RequestId, Result<Reply, OpError>)> {
-        let (AskId(id), outcome) = self.file_locks.poll_answer(self.may_submit())?;
+        let (AskId(id), outcome) = self.locking.file_locks.poll_answer(self.may_submit())?;
         let result = match outcome {
             Outcome::Done => Ok(Reply::Empty),
             Outcome::Free => Ok(Reply::FileLock(None)),
@@ -82,71 +92,60 @@ impl Mount<'_> {
     /// Whether the last leader supports file locks. Otherwise programs get no new ones.
     #[must_use]
     pub fn has_file_locks(&self) -> bool {
-        self.way.session.has(FEATURE_FILE_LOCKS)
+        self.link.leader.session.has(FEATURE_FILE_LOCKS)
     }
 
     /// Starts file lock recovery with a new leader.
     pub(in crate::client::mount) fn begin_file_locks(&mut self) {
         let tables = match self.has_file_locks() {
             false => Tables::None,
-            true if self.way.session.has(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
+            true if self.link.leader.session.has(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
             true => Tables::Small,
         };
-        self.file_locks.handle_leader(tables);
+        self.locking.file_locks.handle_leader(tables);
     }
 
     /// Makes the decisions that need no leader, and completes closes.
     pub(in crate::client::mount) fn step_file_locks(&mut self, now: Instant) {
-        if !self.file_locks.is_idle() {
-            self.file_locks.handle_time(now);
-            if !self.way.session.is_up() {
-                self.file_locks.disconnected();
+        if !self.locking.file_locks.is_idle() {
+            self.locking.file_locks.handle_time(now);
+            if !self.link.is_up() {
+                self.locking.file_locks.disconnected();
             }
             if self.may_submit() {
-                self.file_locks.step();
+                self.locking.file_locks.step();
             }
         }
         self.step_closes();
     }
 
     fn step_closes(&mut self) {
-        while let Some(at) = self.slots.oldest_parked(|park| {
+        while let Some(at) = self.ops.slots.oldest_parked(|park| {
             matches!(park, Park::Closing(closing)
-                if self.file_locks.has_closed(*closing, self.reaches_leader()))
+                if self.locking.file_locks.has_closed(*closing, self.link.reaches_leader()))
         }) {
-            if self.suspended && !self.has_ended() {
+            if self.link.lease.is_expired() && !self.has_ended() {
                 // Do not wait for the next lease: this reply does not depend on one.
-                self.slots.body(at).unleased = true;
-                self.say(at, Say::Done(Ok(Reply::Empty)));
+                self.ops.slots.body(at).unleased = true;
+                self.ops.set_answer(at, Say::Done(Ok(Reply::Empty)));
             } else {
-                self.slots.stand(at, Stage::Ready);
+                self.ops.slots.stand(at, Stage::Ready);
             }
         }
     }
 
     /// Sends the next batch of file lock messages, once the previous one is answered.
     pub(in crate::client::mount) fn send_file_locks(&mut self) {
-        if self.file_locks.is_idle() || self.way.session.can_request(Kind::FileLocks).is_err() {
+        if self.locking.file_locks.is_idle() || !self.link.can_send(Kind::FileLocks) {
             return;
         }
-        let batch = self.file_locks.poll_batch();
+        let batch = self.locking.file_locks.poll_batch();
         let records: Vec<FileLockRecord, FILE_LOCKS_MAX> =
             batch.iter().map(Message::emit).collect();
         if let Ok(list) = FileLockList::new(&records) {
-            let sent = self.way.session.request(&ClientRequest::FileLocks(list));
+            let sent = self.link.leader.session.request(&ClientRequest::FileLocks(list));
             assert!(sent.is_ok(), "can_request was checked");
             self.counters.file_lock_messages += 1;
         }
     }
-}
-
-/// Applies the leader's file lock messages.
-pub(in crate::client::mount) fn hear(
-    locks: &mut FileLockClient<'_>,
-    list: &FileLockList<'_>,
-) -> Result<(), Violation> {
-    for record in list.records() {
-        locks.handle(&Message::parse(record).map_err(|_| Violation)?)?;
-    }
-    Ok(())
 }

@@ -20,11 +20,12 @@
 //! * A request that a page invalidation waits for gets a slot, even if all others wait for their
 //!   locks.
 
+use super::Locking;
 use crate::client::acl::AclKind;
 use crate::client::fs::Context;
 use crate::client::mount::ops::slots::{Body, Park, Stage};
 use crate::client::mount::{Mount, context};
-use crate::client::op::{EntryReader, Op, OpError, Reply, Valid, WriteAt};
+use crate::client::op::{EntryReader, Op, OpError, Reply, Request, Valid, WriteAt};
 use crate::format::Ino;
 use crate::lock::LockName;
 use crate::lock::client::kernel_cache::{BRIEF, Recall};
@@ -42,7 +43,7 @@ type Dirs = [Option<Ino>; 2];
 
 /// Threads whose call failed with ESTALE, and that have used their one retry.
 #[derive(Debug, Default)]
-pub(in crate::client::mount) struct TurnedBack(Deque<Turned, 64>);
+pub(super) struct TurnedBack(Deque<Turned, 64>);
 
 #[derive(Debug)]
 struct Turned {
@@ -68,6 +69,25 @@ fn is_recalled(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
     dirs.iter().flatten().any(|dir| locks.is_recalled(now, &LockName::inode(*dir)))
 }
 
+impl Locking<'_> {
+    /// Records that the thread's call has used its one retry.
+    pub(in crate::client::mount) fn expect_retry(&mut self, now: Instant, pid: u32) {
+        // While the list is full, every request counts as a possible retry.
+        let _ = self.retries.0.push_back(Turned { pid, at: now, from: None });
+    }
+
+    /// Handles a finished request. If it was a retry, its thread may get ESTALE again.
+    pub(in crate::client::mount) fn end_retry(&mut self, request: &Request<&mut [u8]>) {
+        if self.retries.0.is_empty() {
+            return;
+        }
+        // A repeated CREATE whose name exists by now arrives as OPEN.
+        if request.op.changed_dirs() != [None; 2] || matches!(request.op, Op::Open { .. }) {
+            self.retries.0.retain(|retry| retry.pid != request.caller.pid);
+        }
+    }
+}
+
 impl Mount<'_> {
     /// Whether a page invalidation may wait for this operation: it writes pages back, or the kernel
     /// blocks write-back during it. It never waits for its inode's lock.
@@ -83,40 +103,41 @@ impl Mount<'_> {
     /// Fails with ESTALE the operations that an invalidation would wait for, and that may in turn
     /// wait for it.
     pub(in crate::client::mount) fn turn_back(&mut self, now: Instant) {
-        self.turned_back.forget_old(now);
+        self.locking.retries.forget_old(now);
         let locks = &self.locks;
-        self.slots
+        self.ops
+            .slots
             .wake(|park| matches!(park, Park::Recall(dirs) if !is_recalled(locks, now, dirs)));
         if is_active(Mutant::StaleNotAnswered) || !self.locks.is_recalling(now) {
             return;
         }
-        while !self.turned_back.0.is_full()
-            && let Some(at) = self.slots.waits_for_lock(|body| self.is_in_way(now, body))
+        while !self.locking.retries.0.is_full()
+            && let Some(at) = self.ops.slots.waits_for_lock(|body| self.is_in_way(now, body))
         {
-            let request = &self.slots.body(at).request;
+            let request = &self.ops.slots.body(at).request;
             let retry =
                 Turned { pid: request.caller.pid, at: now, from: Some(request.op.changed_dirs()) };
             let mut cx = context!(self, now, at as u32);
-            self.fs.give_up(&mut cx, &mut self.slots.body(at).task);
+            self.fs.give_up(&mut cx, &mut self.ops.slots.body(at).task);
             self.finish(at, Err(OpError::Stale));
-            self.turned_back.0.push_back(retry).expect("the queue is not full");
+            self.locking.retries.0.push_back(retry).expect("the queue is not full");
         }
     }
 
     /// Parks a new request if it starts the path walk of an ESTALE retry.
     pub(in crate::client::mount) fn hold_back(&mut self, at: usize) {
-        let Body { request, task, .. } = self.slots.body(at);
+        let Body { request, task, .. } = self.ops.slots.body(at);
         let pid = request.caller.pid;
-        if pid != 0 && !self.turned_back.has(pid) && !self.turned_back.0.is_full() {
+        if pid != 0 && !self.locking.retries.has(pid) && !self.locking.retries.0.is_full() {
             task.mark_first_attempt();
         }
         let walks = matches!(request.op, Op::Getattr { .. } | Op::Lookup { .. });
-        let retry = self.turned_back.0.iter_mut().find(|at| at.pid == request.caller.pid);
+        let retry = self.locking.retries.0.iter_mut().find(|at| at.pid == request.caller.pid);
         if let Some(dirs) = retry.and_then(|retry| retry.from.take())
             && walks
             && !is_active(Mutant::RepeatedInRecall)
         {
-            self.slots.stand(at, Stage::Parked(Park::Recall(dirs)));
+            self.ops.slots.stand(at, Stage::Parked(Park::Recall(dirs)));
         }
     }
 
@@ -126,28 +147,9 @@ impl Mount<'_> {
         at: usize,
         result: &Result<Reply, OpError>,
     ) -> Option<u32> {
-        let request = &self.slots.body(at).request;
+        let request = &self.ops.slots.body(at).request;
         let is_repeated = *result == Err(OpError::Stale) && request.op.changed_dirs() != [None; 2];
         (is_repeated && request.caller.pid != 0).then_some(request.caller.pid)
-    }
-
-    /// Records that the thread's call has used its one retry.
-    pub(in crate::client::mount) fn expect_retry(&mut self, now: Instant, pid: u32) {
-        // While the list is full, every request counts as a possible retry.
-        let _ = self.turned_back.0.push_back(Turned { pid, at: now, from: None });
-    }
-
-    /// Handles a finished operation. If it was a retry, its thread may get ESTALE again.
-    pub(in crate::client::mount) fn note_repeated(&mut self, at: usize) {
-        let Mount { turned_back, slots, .. } = self;
-        if turned_back.0.is_empty() {
-            return;
-        }
-        let request = &slots.body(at).request;
-        // A repeated CREATE whose name exists by now arrives as OPEN.
-        if request.op.changed_dirs() != [None; 2] || matches!(request.op, Op::Open { .. }) {
-            turned_back.0.retain(|retry| retry.pid != request.caller.pid);
-        }
     }
 
     fn is_in_way(&self, now: Instant, body: &Body<'_>) -> bool {
@@ -157,7 +159,7 @@ impl Mount<'_> {
             // Threads that the platform cannot identify share pid 0, so one of them could be
             // refused twice. The invalidation then waits for the TTL instead.
             && body.request.caller.pid != 0
-            && !self.turned_back.has(body.request.caller.pid)
+            && !self.locking.retries.has(body.request.caller.pid)
     }
 
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
@@ -192,7 +194,7 @@ impl Mount<'_> {
         let recalled = Some(self.locks.recalled());
         let locks = &mut self.locks;
         let mut may = |ino: Ino| locks.believe(now, &LockName::inode(ino));
-        let body = self.slots.body(at);
+        let body = self.ops.slots.body(at);
         let (names, attributes) = match (&body.request.op, result) {
             (
                 Op::Lookup { dir, .. }

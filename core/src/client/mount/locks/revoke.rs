@@ -19,20 +19,22 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn step_locks(&mut self, now: Instant) -> More {
         self.locks.handle_timeout(now);
         loop {
-            if let Some((name, to)) = self.dropping {
+            if let Some((name, to)) = self.locking.dropping {
                 if to == Mode::Null
                     && self.items.invalidate(&lock_range(&name), DROPS_PER_STEP) == More::Yes
                 {
                     return More::Yes;
                 }
-                self.dropping = None;
+                self.locking.dropping = None;
                 self.counters.revokes += 1;
                 self.locks.caches_dropped(now, &name);
             }
             match self.locks.poll_action() {
                 None => return More::No,
-                Some(Action::MakeDurable { name: _ }) => self.due.for_lock = true,
-                Some(Action::DropCaches { name, to, pass: _ }) => self.dropping = Some((name, to)),
+                Some(Action::MakeDurable { name: _ }) => self.commit.request_for_revoke(),
+                Some(Action::DropCaches { name, to, pass: _ }) => {
+                    self.locking.dropping = Some((name, to))
+                }
             }
         }
     }

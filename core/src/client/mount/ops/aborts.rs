@@ -15,17 +15,19 @@ impl Mount<'_> {
     /// neither may return.
     pub(in crate::client::mount) fn step_signals(&mut self, now: Instant) {
         let is_stalled = !self.may_submit();
-        while let Some(at) =
-            self.slots.overdue(now, |body| body.task.ending(&body.request.op, is_stalled).is_some())
+        while let Some(at) = self
+            .ops
+            .slots
+            .overdue(now, |body| body.task.ending(&body.request.op, is_stalled).is_some())
         {
             let mut cx = context!(self, now, at as u32);
-            let body = self.slots.body(at);
+            let body = self.ops.slots.body(at);
             let ending = body.task.ending(&body.request.op, is_stalled);
             let result = ending.expect("overdue checked this");
             self.fs.give_up(&mut cx, &mut body.task);
             body.unleased = true;
             self.wake_busy(at, None);
-            self.say(at, Say::Done(result));
+            self.ops.set_answer(at, Say::Done(result));
         }
     }
 
@@ -34,11 +36,11 @@ impl Mount<'_> {
     /// consistent.
     pub(in crate::client::mount) fn fail(&mut self, now: Instant, at: usize, error: OpError) {
         let mut cx = context!(self, now, at as u32);
-        let body = self.slots.body(at);
+        let body = self.ops.slots.body(at);
         body.failures += u8::from(error == OpError::Io);
         if body.task.has_changed() && body.failures < FAILURES_MAX {
             let later = now.plus(self.config.timing.retry);
-            return self.slots.stand(at, Stage::Parked(Park::Until(later)));
+            return self.ops.slots.stand(at, Stage::Parked(Park::Until(later)));
         }
         self.fs.give_up(&mut cx, &mut body.task);
         self.finish(at, Err(error));
@@ -47,23 +49,23 @@ impl Mount<'_> {
     /// Fails all operations, except those with platform or device I/O in flight, which end on its
     /// completion.
     pub(in crate::client::mount) fn fail_all(&mut self, now: Instant) {
-        self.zeroing.abandon();
+        self.ops.zeroing.abandon();
         self.end_zeroing();
-        while let Some(at) = self.slots.next_to_zero() {
-            self.slots.body(at).zero = None;
-            self.slots.stand(at, Stage::Ready);
+        while let Some(at) = self.ops.slots.next_to_zero() {
+            self.ops.slots.body(at).zero = None;
+            self.ops.slots.stand(at, Stage::Ready);
         }
-        while let Some(at) = self.slots.oldest(|stage| match stage {
+        while let Some(at) = self.ops.slots.oldest(|stage| match stage {
             Stage::Free | Stage::Said | Stage::Moving | Stage::Asking => false,
             Stage::Parked(park) => *park != Park::Zeroing,
             Stage::Ready => true,
         }) {
             let mut cx = context!(self, now, at as u32);
-            let body = self.slots.body(at);
+            let body = self.ops.slots.body(at);
             self.fs.give_up(&mut cx, &mut body.task);
             match body.deletes {
-                Some(_) => _ = self.slots.end(at),
-                None => self.say(at, Say::Done(Err(OpError::Io))),
+                Some(_) => _ = self.ops.slots.end(at),
+                None => self.ops.set_answer(at, Say::Done(Err(OpError::Io))),
             }
         }
     }

@@ -31,6 +31,7 @@
 //! * The range that is read ends at a number that was stable before the read began.
 //! * At most one read is in progress, and waiting requests are served in arrival order.
 
+use super::Ops;
 use super::slots::{Park, Stage};
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
@@ -127,42 +128,22 @@ impl Changes {
     }
 }
 
-impl Mount<'_> {
-    /// When an empty transaction is due, if this client stays idle.
-    pub(in crate::client::mount) fn pass_time(&self) -> Option<Instant> {
-        let waits = self.life == Life::Mounted && self.feed.calm < CALM && self.frozen.is_none();
-        let pause = self.config.timing.pass.saturating_mul(1 << self.feed.doublings);
-        (waits && self.items.usage().dirty_items == 0).then(|| self.feed.last.plus(pause))
-    }
-
-    /// Begins a feed walk. It waits for a root that contains all of this client's synced changes.
-    pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
-        let park = self.walk_waits_for(self.journal.synced().data);
-        let request = &mut self.slots.body(at).request;
-        let room = request.lent.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
-        match (request.caller.uid, room) {
-            (0, Some(true)) => self.slots.stand(at, Stage::Parked(park)),
-            (0, Some(false)) => self.finish(at, Err(OpError::Range)),
-            (0, None) => self.finish(at, Err(OpError::Invalid)),
-            (1.., _) => self.finish(at, Err(OpError::NotPermitted)),
-        }
-    }
-
-    /// The wait of a walk that must show the first `edits` edits of this client.
-    fn walk_waits_for(&self, edits: u64) -> Park {
-        match edits > self.journal.recorded() {
+impl Ops<'_> {
+    /// The wait of a walk that must show the first `edits` edits of this client, of which
+    /// `committed` are committed.
+    fn walk_waits_for(&self, edits: u64, committed: u64) -> Park {
+        match edits > committed {
             true => Park::Recorded { edits },
             false => Park::Feed { question: self.feed.questions + 1 },
         }
     }
 
-    /// Resumes the walks that waited for a commit.
-    pub(in crate::client::mount) fn resume_walks(&mut self) {
-        let recorded = self.journal.recorded();
+    /// Resumes the walks that waited for the commit of at most `recorded` edits.
+    pub(in crate::client::mount) fn resume_walks(&mut self, recorded: u64) {
         let is_recorded =
             |park: &Park| matches!(park, Park::Recorded { edits } if *edits <= recorded);
         while let Some(at) = self.slots.oldest_parked(is_recorded) {
-            self.slots.stand(at, Stage::Parked(self.walk_waits_for(recorded)));
+            self.slots.stand(at, Stage::Parked(self.walk_waits_for(recorded, recorded)));
         }
     }
 
@@ -171,14 +152,37 @@ impl Mount<'_> {
         let asked = self.feed.questions;
         self.slots.waits(|park| matches!(park, Park::Feed { question } if *question > asked))
     }
+}
+
+impl Mount<'_> {
+    /// When an empty transaction is due, if this client stays idle.
+    pub(in crate::client::mount) fn pass_time(&self) -> Option<Instant> {
+        let waits =
+            self.life == Life::Mounted && self.ops.feed.calm < CALM && self.frozen.is_none();
+        let pause = self.config.timing.pass.saturating_mul(1 << self.ops.feed.doublings);
+        (waits && self.items.usage().dirty_items == 0).then(|| self.ops.feed.last.plus(pause))
+    }
+
+    /// Begins a feed walk. It waits for a root that contains all of this client's synced changes.
+    pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
+        let park = self.ops.walk_waits_for(self.journal.synced().data, self.journal.recorded());
+        let request = &mut self.ops.slots.body(at).request;
+        let room = request.lent.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
+        match (request.caller.uid, room) {
+            (0, Some(true)) => self.ops.slots.stand(at, Stage::Parked(park)),
+            (0, Some(false)) => self.finish(at, Err(OpError::Range)),
+            (0, None) => self.finish(at, Err(OpError::Invalid)),
+            (1.., _) => self.finish(at, Err(OpError::NotPermitted)),
+        }
+    }
 
     /// Starts the read of the next awaited page.
     pub(in crate::client::mount) fn step_feed(&mut self) {
-        let Changes { answered, stable, .. } = self.feed;
+        let Changes { answered, stable, .. } = self.ops.feed;
         let is_answered =
             |park: &Park| matches!(park, Park::Feed { question } if *question <= answered);
-        while let Some(at) = self.slots.oldest_parked(is_answered) {
-            let request = &mut self.slots.body(at).request;
+        while let Some(at) = self.ops.slots.oldest_parked(is_answered) {
+            let request = &mut self.ops.slots.body(at).request;
             let (Op::Query(Query::Walk { feed, first, last }), Some(lent)) =
                 (&request.op, &mut request.lent)
             else {
@@ -195,15 +199,15 @@ impl Mount<'_> {
             if self.reader.scan(Range { first: from, last: to }).is_err() {
                 return;
             }
-            self.feed.reading = Some((at, Reading { stable, last }));
-            self.slots.stand(at, Stage::Parked(Park::Reading));
+            self.ops.feed.reading = Some((at, Reading { stable, last }));
+            self.ops.slots.stand(at, Stage::Parked(Park::Reading));
         }
     }
 
     /// Handles the result of a feed read.
     pub(in crate::client::mount) fn on_scanned(&mut self, result: Result<(), Error>) {
-        let reading = self.feed.reading.take();
-        let waits = |at: &usize| self.slots.stage(*at) == Stage::Parked(Park::Reading);
+        let reading = self.ops.feed.reading.take();
+        let waits = |at: &usize| self.ops.slots.stage(*at) == Stage::Parked(Park::Reading);
         if let Some((at, reading)) = reading.filter(|(at, _)| waits(at)) {
             match result {
                 Ok(()) => self.show(at, &reading),
@@ -216,7 +220,7 @@ impl Mount<'_> {
 
     /// Copies the entries that were read into the request's page.
     fn show(&mut self, at: usize, reading: &Reading) {
-        let request = &mut self.slots.body(at).request;
+        let request = &mut self.ops.slots.body(at).request;
         let (Op::Query(Query::Walk { first, .. }), Some(lent)) =
             (&mut request.op, &mut request.lent)
         else {
@@ -237,8 +241,8 @@ impl Mount<'_> {
         let is_end = through >= reading.last;
         if let (true, false, Some(next)) = (writer.is_empty(), is_end, through.next()) {
             *first = next;
-            let known = Park::Feed { question: self.feed.answered };
-            return self.slots.stand(at, Stage::Parked(known));
+            let known = Park::Feed { question: self.ops.feed.answered };
+            return self.ops.slots.stand(at, Stage::Parked(known));
         }
         lent.len = writer.finish(reading.stable, through, is_end);
         self.finish(at, Ok(Reply::Bytes));

@@ -15,16 +15,16 @@ impl Mount<'_> {
     /// Starts the fills that operations wait for, steps the reader and handles its events.
     pub(in crate::client::mount) fn step_fills(&mut self, now: Instant) -> More {
         while let Some(at) =
-            self.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))
+            self.ops.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))
         {
-            let Stage::Parked(Park::Fill { at: key, range, .. }) = self.slots.stage(at) else {
+            let Stage::Parked(Park::Fill { at: key, range, .. }) = self.ops.slots.stage(at) else {
                 break;
             };
             if self.reader.want(&mut self.items, key, range).is_err() {
                 break;
             }
             let asked = Park::Fill { at: key, range, asked: true };
-            self.slots.stand(at, Stage::Parked(asked));
+            self.ops.slots.stand(at, Stage::Parked(asked));
         }
         self.step_feed();
         let more = self.reader.step(&mut self.items, READER_BUDGET);
@@ -36,21 +36,21 @@ impl Mount<'_> {
 
     fn on_reader_event(&mut self, now: Instant, event: ReaderEvent) {
         match event {
-            ReaderEvent::Filled { range } => self.slots.wake(
+            ReaderEvent::Filled { range } => self.ops.slots.wake(
                 |park| matches!(park, Park::Fill { at, asked: true, .. } if range.contains(at)),
             ),
             ReaderEvent::Failed { at: failed, range, error: _ } => {
                 self.counters.reads_failed += 1;
-                while let Some(at) = self.slots.oldest_parked(
+                while let Some(at) = self.ops.slots.oldest_parked(
                     |park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed),
                 ) {
                     self.fail(now, at, OpError::Io);
                 }
-                self.slots.wake(
+                self.ops.slots.wake(
                     |park| matches!(park, Park::Fill { at, asked: true, .. } if range.contains(at)),
                 );
             }
-            ReaderEvent::RootWanted => self.root_wanted = true,
+            ReaderEvent::RootWanted => self.link.lease.want_root(),
             ReaderEvent::Searched(found) => self.on_searched(now, found),
             ReaderEvent::Scanned(result) => self.on_scanned(result),
         }

@@ -151,20 +151,20 @@ impl Mount<'_> {
     /// Starts the zeroings that operations wait for.
     pub(in crate::client::mount) fn step_zeroing(&mut self) {
         self.end_zeroing();
-        while self.zeroing.has_room()
-            && let Some(at) = self.slots.next_to_zero()
-            && let Some(stretch) = self.slots.body(at).zero.take()
+        while self.ops.zeroing.has_room()
+            && let Some(at) = self.ops.slots.next_to_zero()
+            && let Some(stretch) = self.ops.slots.body(at).zero.take()
         {
-            self.zeroing.begin(at, &stretch);
+            self.ops.zeroing.begin(at, &stretch);
         }
     }
 
     /// Wakes the operations whose zeroing has succeeded or failed.
     pub(in crate::client::mount) fn end_zeroing(&mut self) {
-        while let Some((at, ok)) = self.zeroing.poll_ended() {
+        while let Some((at, ok)) = self.ops.zeroing.poll_ended() {
             self.locks.outdate_copies();
-            self.slots.body(at).task.transferred(ok);
-            self.slots.stand(at, slots::Stage::Ready);
+            self.ops.slots.body(at).task.transferred(ok);
+            self.ops.slots.stand(at, slots::Stage::Ready);
         }
     }
 }

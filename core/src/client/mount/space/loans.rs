@@ -23,7 +23,7 @@ use core::time::Duration;
 use outrider_hal::Instant;
 
 /// How long a request that needs space waits for what this mount is freeing.
-pub(in crate::client::mount) const FREEING_MAX: Duration = Duration::from_secs(5);
+pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
 /// How long freed blocks are committed at once after a recall.
 const HURRY: Duration = Duration::from_secs(1);
 /// The least time between two scans of all inodes for abandoned preallocation.
@@ -31,7 +31,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The timers of loan requests.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::client::mount) struct Pauses {
+pub(super) struct Pauses {
     /// Since when the server has lent less than was requested.
     since: Instant,
     /// Until when requests wait for what is being freed, if any do.
@@ -51,25 +51,25 @@ impl Mount<'_> {
             self.loans.retry();
         }
         if !self.loans.is_short() {
-            self.pauses.since = now;
+            self.space.timers.since = now;
         }
         self.loans.keep_data(self.behind && !is_active(Mutant::GivenBackUnwritten));
         self.note_dirty();
         self.loans.step();
         let is_wider = self.narrow_dirty_budget();
         if self.loans.poll_wake() || is_wider {
-            self.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
-            self.due.room_at = now;
+            self.ops.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
+            self.commit.on_loans_changed(now);
             more = More::Yes;
         }
-        if self.way.session.is_up() && !self.ending.quiescing && self.journal.is_ready() {
+        if self.link.is_up() && !self.ending.quiescing && self.journal.is_ready() {
             self.send_loan_request();
         }
         more
     }
 
     fn send_loan_request(&mut self) {
-        let session = &mut self.way.session;
+        let session = &mut self.link.leader.session;
         if self.loans.is_unsent()
             && session.can_request(Kind::Loan).is_ok()
             && let Some(mut request) = self.loans.request()
@@ -97,51 +97,51 @@ impl Mount<'_> {
         let usage = self.items.usage();
         let dirty =
             DirtyBudget { dirty_items: usage.dirty_items, dirty_chunks: usage.dirty_chunks };
-        self.loans.note_dirty(dirty, self.slots.used() > 0);
+        self.loans.note_dirty(dirty, self.ops.slots.used() > 0);
     }
 
     /// Starts the next trim or scan.
     fn step_reclaim(&mut self, now: Instant) -> More {
-        if self.pauses.recall_pending {
-            self.due.hurries_until = now.plus(HURRY);
-            if !self.fs.is_trimming() && self.slots.deleting().all(|ino| ino == Ino(0)) {
+        if self.space.timers.recall_pending {
+            self.commit.expedite_frees(now.plus(HURRY));
+            if !self.fs.is_trimming() && self.ops.slots.deleting().all(|ino| ino == Ino(0)) {
                 // Trimmed blocks that no transaction had reported are back in the pool.
                 self.loans.handle_recall();
-                self.pauses.recall_pending = false;
+                self.space.timers.recall_pending = false;
             }
         }
         if self.life == Life::Mounted
             && (self.fs.is_trimming() || self.fs.is_scanning())
-            && self.slots.has_room_for_deletion()
+            && self.ops.slots.has_room_for_deletion()
             && let Some((ino, task)) = self.fs.poll_reclaim()
         {
-            self.slots.begin_background(ino, task);
+            self.ops.slots.begin_background(ino, task);
             return More::Yes;
         }
         More::No
     }
 
     /// Starts to reclaim speculative preallocation, because a request here lacks space.
-    pub(in crate::client::mount) fn reclaim_preallocation(&mut self, now: Instant) {
+    pub(super) fn reclaim_preallocation(&mut self, now: Instant) {
         self.fs.trim_all();
-        let is_due = self.pauses.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
-        if is_due && self.statfs.ino_next > Ino(0) {
-            self.pauses.scanned_at = Some(now);
-            self.fs.scan_all(self.statfs.ino_next);
+        let is_due = self.space.timers.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
+        if is_due && self.space.statfs.ino_next > Ino(0) {
+            self.space.timers.scanned_at = Some(now);
+            self.fs.scan_all(self.space.statfs.ino_next);
         }
     }
 
     /// When the request is retried after a shortage.
     pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
-        let due = self.pauses.since.plus(self.config.timing.retry * self.loans.patience());
+        let due = self.space.timers.since.plus(self.config.timing.retry * self.loans.patience());
         self.loans.needs_retry().then_some(due)
     }
 
     /// Whether files are being deleted or trimmed.
-    pub(in crate::client::mount) fn is_deleting(&self) -> bool {
-        !self.orphans.is_empty()
+    pub(super) fn is_deleting(&self) -> bool {
+        !self.space.orphans.is_empty()
             || (self.life == Life::Mounted && self.fs.is_trimming())
-            || self.slots.deleting().any(|ino| ino != Ino(0))
+            || self.ops.slots.deleting().any(|ino| ino != Ino(0))
     }
 
     /// Whether freed blocks have yet to reach the server.
@@ -150,10 +150,11 @@ impl Mount<'_> {
     }
 
     /// Whether this mount may be about to free blocks. A long scan is waited for only at its start.
-    pub(in crate::client::mount) fn expects_space(&self, now: Instant) -> bool {
-        let is_scanning = self.fs.is_scanning() || self.slots.deleting().next().is_some();
+    pub(super) fn expects_space(&self, now: Instant) -> bool {
+        let is_scanning = self.fs.is_scanning() || self.ops.slots.deleting().next().is_some();
         self.is_freeing()
-            || (is_scanning && self.pauses.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
+            || (is_scanning
+                && self.space.timers.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
     }
 
     /// Handles a recall for another client. Returns how many blocks come back, including those
@@ -162,11 +163,11 @@ impl Mount<'_> {
         self.note_dirty();
         let spare = self.loans.handle_recall();
         self.fs.trim_all();
-        self.pauses.recall_pending |= self.life == Life::Mounted && self.fs.is_trimming();
+        self.space.timers.recall_pending |= self.life == Life::Mounted && self.fs.is_trimming();
         if !self.is_freeing() {
             return spare;
         }
-        self.due.hurries_until = now.plus(HURRY);
+        self.commit.expedite_frees(now.plus(HURRY));
         // The size of what is still to be deleted or trimmed is not known.
         spare + self.loans.blocks.freed.count().max(1)
     }
@@ -174,11 +175,11 @@ impl Mount<'_> {
     /// A loan request was answered.
     pub(in crate::client::mount) fn on_lent(&mut self) {
         if !self.loans.is_waited_for() {
-            self.pauses.freeing_until = None;
+            self.space.timers.freeing_until = None;
         }
         if self.loans.poll_data_lent() {
             // The size of speculative preallocation follows the free space.
-            self.statfs.refresh();
+            self.space.statfs.refresh();
         }
         self.lend_journal();
         self.note_loan_done();
@@ -186,22 +187,22 @@ impl Mount<'_> {
 
     /// Handles a refused loan request.
     pub(in crate::client::mount) fn on_loan_refused(&mut self, now: Instant, error: ErrorCode) {
-        self.pauses.since = now;
+        self.space.timers.since = now;
         let is_needed = error == ErrorCode::NoSpace && self.loans.is_waited_for();
         let mut spare = 0;
-        if is_needed && self.pauses.freeing_until.is_none() {
+        if is_needed && self.space.timers.freeing_until.is_none() {
             // Blocks held for data can serve runs, and the reverse.
             self.note_dirty();
             spare = self.loans.handle_recall();
             self.reclaim_preallocation(now);
         }
-        let until = self.pauses.freeing_until.unwrap_or(now.plus(FREEING_MAX));
+        let until = self.space.timers.freeing_until.unwrap_or(now.plus(FREEING_MAX));
         let is_early = is_needed && (spare > 0 || self.expects_space(now)) && now < until;
         if is_early && !is_active(Mutant::FreeingIgnored) {
-            self.pauses.freeing_until = Some(until);
+            self.space.timers.freeing_until = Some(until);
             self.loans.handle_too_early();
         } else {
-            self.pauses.freeing_until = None;
+            self.space.timers.freeing_until = None;
             self.loans.handle_refused(error);
         }
         self.note_loan_refused(now, error);

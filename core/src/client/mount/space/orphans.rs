@@ -21,13 +21,15 @@ use crate::client::mount::{Life, Mount};
 use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
+use crate::format::wire::message::{ClientRequest, Inos};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::FromBytes;
+use zerocopy::little_endian::U64;
 
 /// Maximum inodes in one query.
-pub(in crate::client::mount) const ASKED_MAX: usize = 64;
+const ASKED_MAX: usize = 64;
 /// How long the first inode waits for others.
 const GATHER: Duration = Duration::from_millis(100);
 
@@ -52,12 +54,12 @@ impl Orphans {
         self.all.is_empty()
     }
 
-    pub(in crate::client::mount) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.all.is_full()
     }
 
     /// Adds an inode, unless it is a duplicate or the list is full.
-    pub(in crate::client::mount) fn add(&mut self, now: Instant, ino: Ino) {
+    fn add(&mut self, now: Instant, ino: Ino) {
         if self.of(Stage::Waiting).next().is_none() {
             self.gather_until = now.plus(GATHER);
         }
@@ -67,7 +69,7 @@ impl Orphans {
     }
 
     /// The inodes to query now.
-    pub(in crate::client::mount) fn question(&self, now: Instant) -> Vec<Ino, ASKED_MAX> {
+    fn question(&self, now: Instant) -> Vec<Ino, ASKED_MAX> {
         if now < self.due_at() || self.is_asking() {
             return Vec::new();
         }
@@ -93,7 +95,7 @@ impl Orphans {
     }
 
     /// Records that the query was sent.
-    pub(in crate::client::mount) fn asked(&mut self) {
+    fn asked(&mut self) {
         self.turn(Stage::Waiting, Stage::Asked);
     }
 
@@ -138,7 +140,7 @@ impl Orphans {
     }
 
     /// Removes the next inode that no client uses.
-    pub(in crate::client::mount) fn next_unused(&mut self) -> Option<Ino> {
+    fn next_unused(&mut self) -> Option<Ino> {
         let at = self.all.iter().position(|(_, stage)| *stage == Stage::Unused)?;
         Some(self.all.remove(at).0)
     }
@@ -146,17 +148,16 @@ impl Orphans {
 
 /// The scan for orphans that crashes have left, one inode at a time.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::client::mount) struct Scan {
+pub(super) struct Scan {
     /// When it continues.
-    pub(in crate::client::mount) at: Instant,
+    at: Instant,
     /// The first inode not yet covered by this round.
     from: Ino,
     searching: bool,
 }
 
 impl Scan {
-    pub(in crate::client::mount) const NEW: Scan =
-        Scan { at: Instant(0), from: Ino(0), searching: false };
+    pub(super) const NEW: Scan = Scan { at: Instant(0), from: Ino(0), searching: false };
 }
 
 /// The result of one search of the orphan scan.
@@ -168,22 +169,22 @@ impl Mount<'_> {
         if !self.works() || self.config.read_only {
             return;
         }
-        while !self.orphans.is_full()
+        while !self.space.orphans.is_full()
             && let Some(ino) = self.fs.poll_orphan()
         {
-            self.orphans.add(now, ino);
+            self.space.orphans.add(now, ino);
         }
-        while self.slots.has_room_for_deletion()
-            && let Some(ino) = self.orphans.next_unused()
+        while self.ops.slots.has_room_for_deletion()
+            && let Some(ino) = self.space.orphans.next_unused()
         {
-            self.slots.begin_deletion(ino);
+            self.ops.slots.begin_deletion(ino);
         }
         if self.scan_timeout().is_some_and(|at| at <= now) {
             let bytes = |ino| key_bytes(&Key::orphan(ino));
-            let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
+            let range = Range { first: bytes(self.space.scan.from), last: bytes(Ino(u64::MAX)) };
             match self.reader.search(range) {
-                Ok(()) => self.scan.searching = true,
-                Err(_) => self.scan.at = now.plus(self.config.timing.retry),
+                Ok(()) => self.space.scan.searching = true,
+                Err(_) => self.space.scan.at = now.plus(self.config.timing.retry),
             }
         }
     }
@@ -191,27 +192,41 @@ impl Mount<'_> {
     /// When the scan continues.
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
         let searches = self.life == Life::Mounted && !self.config.read_only;
-        let scans = searches && !self.scan.searching && !self.orphans.is_full();
-        scans.then_some(self.scan.at)
+        let scans = searches && !self.space.scan.searching && !self.space.orphans.is_full();
+        scans.then_some(self.space.scan.at)
     }
 
     /// Handles a search result: one orphan, or the end of the round.
     pub(in crate::client::mount) fn on_searched(&mut self, now: Instant, found: Found) {
-        self.scan.searching = false;
+        self.space.scan.searching = false;
         let key = found.ok().flatten();
         let key = key.and_then(|key| KeyBytes::read_from_bytes(&key).ok().map(Key::from));
         match key.map(|key| ItemKey::parse(&key)) {
             Some(Ok(ItemKey::Orphan(ino))) => {
                 self.fs.sight(ino);
-                if !self.fs.uses(ino) && self.slots.deleting().all(|at| at != ino) {
-                    self.orphans.add(now, ino);
+                if !self.fs.uses(ino) && self.ops.slots.deleting().all(|at| at != ino) {
+                    self.space.orphans.add(now, ino);
                 }
-                self.scan.from = Ino(ino.0.saturating_add(1));
+                self.space.scan.from = Ino(ino.0.saturating_add(1));
             }
             Some(_) | None => {
-                self.scan.from = Ino(0);
-                self.scan.at = now.plus(self.config.timing.orphan_scan);
+                self.space.scan.from = Ino(0);
+                self.space.scan.at = now.plus(self.config.timing.orphan_scan);
             }
+        }
+    }
+
+    /// Sends the orphan query, if one is due.
+    pub(in crate::client::mount) fn ask_about_orphans(&mut self, now: Instant) {
+        let question = self.space.orphans.question(now);
+        if question.is_empty() {
+            return;
+        }
+        let records: Vec<_, ASKED_MAX> = question.iter().map(|ino| U64::new(ino.0)).collect();
+        let Ok(inos) = Inos::new(&records) else { return self.space.orphans.abandon() };
+        if self.link.send(&ClientRequest::Orphans(inos)) {
+            self.counters.orphan_questions += 1;
+            self.space.orphans.asked();
         }
     }
 }

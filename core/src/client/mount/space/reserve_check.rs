@@ -30,29 +30,29 @@ impl Mount<'_> {
         let until = now.plus(OTHERS_MAX);
         match self.has_space(now, blocks, until) {
             Some(is_free) => {
-                self.slots.body(at).task.tell_space(is_free);
-                self.slots.stand(at, Stage::Ready);
+                self.ops.slots.body(at).task.tell_space(is_free);
+                self.ops.slots.stand(at, Stage::Ready);
             }
             None => {
-                if self.statfs.volume.blocks_available < blocks {
+                if self.space.statfs.volume.blocks_available < blocks {
                     self.reclaim_preallocation(now);
                 }
-                self.slots.stand(at, Stage::Parked(Park::Space { blocks, until }));
+                self.ops.slots.stand(at, Stage::Parked(Park::Space { blocks, until }));
             }
         }
     }
 
     /// Completes the checks that can be decided.
     pub(in crate::client::mount) fn step_space(&mut self, now: Instant) {
-        while let Some(at) = self.slots.oldest_parked(|park| self.judge(now, park).is_some())
-            && let Stage::Parked(park) = self.slots.stage(at)
+        while let Some(at) = self.ops.slots.oldest_parked(|park| self.judge(now, park).is_some())
+            && let Stage::Parked(park) = self.ops.slots.stage(at)
         {
             let is_free = self.judge(now, &park) == Some(true);
-            self.slots.body(at).task.tell_space(is_free);
-            self.slots.stand(at, Stage::Ready);
+            self.ops.slots.body(at).task.tell_space(is_free);
+            self.ops.slots.stand(at, Stage::Ready);
         }
-        if self.slots.waits(|park| matches!(park, Park::Space { .. })) {
-            self.due.hurries_until = now.plus(self.config.timing.statfs_age * 2);
+        if self.ops.slots.waits(|park| matches!(park, Park::Space { .. })) {
+            self.commit.expedite_frees(now.plus(self.config.timing.statfs_age * 2));
         }
     }
 
@@ -64,16 +64,16 @@ impl Mount<'_> {
 
     /// Whether `blocks` blocks are free; `None` while that is undecided.
     fn has_space(&self, now: Instant, blocks: u64, until: Instant) -> Option<bool> {
-        let (numbers, is_up) = (&self.statfs.volume, self.way.session.is_up());
+        let (numbers, is_up) = (&self.space.statfs.volume, self.link.is_up());
         let age = self.config.timing.statfs_age;
         let free = numbers.blocks_available;
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
         // With a wide margin, older figures suffice.
         let is_ample = free >= wanted.saturating_add(numbers.blocks / 8);
-        if is_ample && self.statfs.are_good(now, age * 10, is_up) {
+        if is_ample && self.space.statfs.are_good(now, age * 10, is_up) {
             return Some(true);
         }
-        if !self.statfs.are_good(now, age, is_up) {
+        if !self.space.statfs.are_good(now, age, is_up) {
             return None;
         }
         let until = if self.expects_space(now) { until.plus(FREEING_MAX) } else { until };

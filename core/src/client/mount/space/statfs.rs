@@ -12,7 +12,7 @@ use crate::client::mount::Mount;
 use crate::client::mount::ops::slots::Park;
 use crate::client::op;
 use crate::format::Ino;
-use crate::format::wire::message::Statfs;
+use crate::format::wire::message::{ClientRequest, Statfs};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -116,8 +116,9 @@ impl Mount<'_> {
     /// When to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
     pub(in crate::client::mount) fn numbers_due(&self) -> Option<Instant> {
-        let StatfsCache { at, asked, is_stale, retry_at, .. } = self.statfs;
-        let is_awaited = self.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
+        let StatfsCache { at, asked, is_stale, retry_at, .. } = self.space.statfs;
+        let is_awaited =
+            self.ops.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
         let old = at.map(|at| at.plus(self.config.timing.statfs_age)).filter(|_| is_awaited);
         let due = if is_stale { Some(retry_at) } else { old.map(|old| old.max(retry_at)) };
         due.filter(|_| asked.is_none())
@@ -131,15 +132,15 @@ impl Mount<'_> {
         let (used, freed) = (&self.loans.blocks.used, &self.loans.blocks.freed);
         let mut known = Totals { used: used.durable_blocks(), freed: freed.durable_blocks() };
         if used.in_flight_blocks() + freed.in_flight_blocks() > 0 && self.transactions.is_sent() {
-            if now < self.statfs.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
-                self.statfs.retry_at = now.plus(POLL);
+            if now < self.space.statfs.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
+                self.space.statfs.retry_at = now.plus(POLL);
                 return;
             }
             known.freed += freed.in_flight_blocks();
         }
-        if self.request_statfs() {
+        if self.link.send(&ClientRequest::Statfs) {
             self.counters.statfs += 1;
-            let statfs = &mut self.statfs;
+            let statfs = &mut self.space.statfs;
             (statfs.asked, statfs.is_stale, statfs.deferred_since) = (Some(known), false, None);
         }
     }
@@ -149,28 +150,30 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn step_numbers(&mut self, now: Instant) {
         if !is_active(Mutant::StatfsOmitsOwnChanges) {
             let blocks = &self.loans.blocks;
-            self.statfs.correct(Totals { used: blocks.used.total(), freed: blocks.freed.total() });
+            self.space
+                .statfs
+                .correct(Totals { used: blocks.used.total(), freed: blocks.freed.total() });
         }
-        if !self.slots.waits(|park| *park == Park::Statfs) {
-            self.statfs.waiting_since = None;
+        if !self.ops.slots.waits(|park| *park == Park::Statfs) {
+            self.space.statfs.waiting_since = None;
             return;
         }
-        let is_up = self.way.session.is_up();
-        let until = self.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
+        let is_up = self.link.is_up();
+        let until = self.space.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
         if is_up && self.may_submit() && now < until {
             self.step_orphans(now);
-            self.orphans.hurry();
+            self.space.orphans.hurry();
             if self.is_deleting() {
                 return;
             }
         }
-        if !self.statfs.are_good(now, self.config.timing.statfs_age, is_up) {
+        if !self.space.statfs.are_good(now, self.config.timing.statfs_age, is_up) {
             return;
         }
-        self.statfs.waiting_since = None;
-        while let Some(at) = self.slots.oldest_parked(|park| *park == Park::Statfs) {
-            self.slots.body(at).unleased = true;
-            self.finish(at, Ok(op::Reply::Statfs(self.statfs.volume)));
+        self.space.statfs.waiting_since = None;
+        while let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Statfs) {
+            self.ops.slots.body(at).unleased = true;
+            self.finish(at, Ok(op::Reply::Statfs(self.space.statfs.volume)));
         }
     }
 }
