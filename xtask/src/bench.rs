@@ -1,6 +1,75 @@
-//! Benchmarks that start processes or guests.
+//! The `bench` task: selection of benchmarks, and those that start processes or guests.
 
-pub(crate) mod boot;
-pub(crate) mod failover;
-pub(crate) mod idle;
-pub(crate) mod mount;
+mod boot;
+mod failover;
+mod idle;
+mod mount;
+
+use crate::cluster::{self, Kind};
+use crate::stress::simulate;
+use crate::tools::{Failure, GETFATTR, Tools, root};
+
+/// Runs the named benchmarks, or by default those that take less than minutes. Benchmarks that need
+/// no guest or cluster are programs of `outrider-tests`.
+pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
+    const BOOT: &str = "boot";
+    const CREATE: &str = "create";
+    const ENGINE: &str = "engine";
+    const FAILOVER: &str = "failover";
+    const IDLE: &str = "idle";
+    const LOCKS: &str = "locks";
+    const MOUNT: &str = "mount";
+    const SERVER: &str = "server";
+    // Only options may follow these names.
+    match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
+        Some((ENGINE, options)) => return simulate::engine(options),
+        Some((FAILOVER, options)) => return failover::run(tools, options),
+        Some((IDLE, options)) => return idle::run(tools, options),
+        Some((MOUNT, options)) => return mount::run(tools, options),
+        Some((SERVER, [])) => return server_cost(tools),
+        Some((LOCKS, [])) => return lock_cost(tools),
+        Some(_) | None => {}
+    }
+    let ours = |name: &String| [BOOT, CREATE].contains(&name.as_str());
+    let wants = |bench: &str| names.is_empty() || names.iter().any(|name| name == bench);
+    let others: Vec<String> = names.iter().filter(|name| !ours(name)).cloned().collect();
+    if names.is_empty() || !others.is_empty() {
+        simulate::bench(&others)?;
+    }
+    if wants(CREATE) {
+        let options = counting("create.sh", tools)?;
+        if cluster::run(Kind::Hosted, tools, &options)? != 0 {
+            return Err(Failure::new("the create benchmark sent too many server requests"));
+        }
+    }
+    if wants(BOOT) { boot::run(tools) } else { Ok(()) }
+}
+
+/// The options of a cluster for a script that reads its mounts' counters.
+fn counting(script: &str, tools: &Tools) -> Result<cluster::Options, Failure> {
+    tools.need(&GETFATTR)?;
+    let script = root().join("tests/scripts").join(script);
+    Ok(cluster::Options::for_command(format!("sh '{}'", script.display())))
+}
+
+/// Measures the CPU use of a server, as a process and as a guest.
+fn server_cost(tools: &Tools) -> Result<(), Failure> {
+    for (kind, name) in [(Kind::Hosted, "a process"), (Kind::Qemu, "a guest")] {
+        println!("server: {name}");
+        let options = counting("server.sh", tools)?.with_mounts(2, "1G");
+        if cluster::run(kind, tools, &options)? != 0 {
+            return Err(Failure::new("the server benchmark failed"));
+        }
+    }
+    Ok(())
+}
+
+/// Measures file locks, on one mount and between two.
+fn lock_cost(tools: &Tools) -> Result<(), Failure> {
+    let script = root().join("tests/scripts/locks.py");
+    let options = cluster::Options::for_command(format!("python3 '{}'", script.display()));
+    match cluster::run(Kind::Hosted, tools, &options.with_mounts(2, "1G"))? {
+        0 => Ok(()),
+        _ => Err(Failure::new("the locks benchmark failed")),
+    }
+}

@@ -1,11 +1,12 @@
-//! One QEMU guest that runs the image: started, watched, talked to, and ended.
+//! One QEMU guest that runs the image: its command line, console and monitor.
 //!
-//! * Every wait has a bound; a guest that outlives its owner is killed, by its handle.
-//! * Guests see nothing but one disk, and QEMU's own network, which forwards from and to addresses
+//! * Every wait has a timeout. Dropping a guest kills its process.
+//! * A guest has only its disks and QEMU's user-mode network, which forwards to and from addresses
 //!   of this machine.
 
 use crate::tools::{QEMU, mounted_below};
-use std::fs::{self, File};
+use crate::wait::until;
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,9 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
-/// A kind of machine that the image runs on.
+/// A machine type that the image runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Machine {
     /// QEMU's smallest machine.
@@ -33,7 +35,7 @@ impl Machine {
         }
     }
 
-    /// QEMU's `-machine`. A microvm has the clock and the timer only when asked for.
+    /// QEMU's `-machine`. A microvm has an RTC and a PIT only on request.
     fn option(self) -> &'static str {
         match self {
             Machine::Microvm => "microvm,rtc=on,pit=on",
@@ -49,12 +51,12 @@ impl Machine {
     }
 }
 
-/// What runs the guest's instructions.
+/// QEMU's accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Accel {
-    /// The processor, through the kernel.
+    /// Hardware virtualisation.
     Kvm,
-    /// An emulator.
+    /// Emulation.
     Tcg,
 }
 
@@ -67,7 +69,7 @@ impl Accel {
     }
 }
 
-/// What to boot.
+/// The configuration of a guest.
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub(crate) machine: Machine,
@@ -80,37 +82,37 @@ pub(crate) struct Setup {
     pub(crate) cpu: &'static str,
     /// More properties of the disk, each with its comma.
     pub(crate) disk: &'static str,
-    /// QEMU's `-blockdev` for the node `d0`, with `{}` where the image file stands.
+    /// QEMU's `-blockdev` for the node `d0`, with `{}` in place of the disk's path.
     pub(crate) blockdev: &'static str,
     /// `hostfwd` rules of the network, each with its comma.
     pub(crate) forward: String,
-    /// Devices that come before the disk, and after it.
+    /// QEMU arguments for other devices, before the disk and after it.
     pub(crate) others: [Vec<String>; 2],
-    /// Whether the guest can end QEMU with a status.
+    /// Whether the guest can set QEMU's exit status.
     pub(crate) exit_device: bool,
     /// Whether there is an entropy device.
     pub(crate) entropy: bool,
-    /// Whether nobody wants to know what QEMU itself has to say.
+    /// Whether QEMU's standard error is discarded.
     pub(crate) quiet: bool,
 }
 
 /// A plain file as disk.
 pub(crate) const FILE: &str = "driver=raw,node-name=d0,file.driver=file,file.filename={}";
 
-/// A file that other processes use at the same time, all of them directly: what a guest has flushed
-/// is what they read.
+/// A file that is shared with other processes, all using direct I/O, so that they read what the
+/// guest has flushed.
 pub(crate) const SHARED_DIRECT: &str = "driver=raw,node-name=d0,cache.direct=on,file.driver=file,\
                                         file.locking=off,file.filename={}";
 
-/// A block device that others use at the same time.
+/// A block device that is shared with other processes or hosts.
 pub(crate) const SHARED_DEVICE: &str = "driver=raw,node-name=d0,cache.direct=on,\
                                         file.driver=host_device,file.locking=off,file.filename={}";
 
-/// A shared file on a file system without direct transfers, where all go through the page cache.
+/// A shared file on a file system without direct I/O. All its users share the page cache.
 pub(crate) const SHARED_BUFFERED: &str =
     "driver=raw,node-name=d0,file.driver=file,file.locking=off,file.filename={}";
 
-/// Memory of a guest, unless asked for otherwise.
+/// A guest's default memory size.
 pub(crate) const MEMORY: &str = "32M";
 
 impl Setup {
@@ -141,10 +143,10 @@ impl Setup {
         self.others[1].extend(device.map(str::to_owned));
     }
 
-    /// QEMU with this image and disk; its console on standard input and output.
+    /// The QEMU command for this image and disk, with the console on standard input and output.
     pub(crate) fn command(&self, image: &Path, disk: &Path) -> Command {
         let bus = self.machine.bus();
-        // A comma ends an option's value, and two stand for one.
+        // QEMU separates options with commas, so a literal comma is doubled.
         let disk = disk.display().to_string().replace(',', ",,");
         let mut command = Command::new(QEMU.program);
         command
@@ -171,28 +173,27 @@ impl Setup {
     }
 }
 
-/// Typed at the console of a serving guest, this asks it to stop.
+/// The console byte (Ctrl-D) that makes a server guest shut down.
 pub(crate) const STOP: u8 = 4;
 
-/// A directory for the files of one guest, removed at the end.
-pub(crate) struct Scratch(pub(crate) PathBuf);
+/// A temporary directory. It is removed on drop, unless something is mounted below it.
+pub(crate) struct Scratch(pub(crate) PathBuf, TempDir);
 
 impl Scratch {
     pub(crate) fn new(name: &str) -> Result<Scratch, String> {
-        let dir = std::env::temp_dir().join(format!("outrider-{}-{name}", std::process::id()));
-        fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        Ok(Scratch(dir))
+        Scratch::below(&std::env::temp_dir(), name)
     }
 
-    /// The same in memory, if there is a file system for that.
+    /// A directory in `/dev/shm`, or an ordinary one if that does not exist.
     pub(crate) fn in_memory(name: &str) -> Result<Scratch, String> {
         let memory = Path::new("/dev/shm");
-        if !memory.is_dir() {
-            return Scratch::new(name);
-        }
-        let dir = memory.join(format!("outrider-{}-{name}", std::process::id()));
-        fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        Ok(Scratch(dir))
+        if memory.is_dir() { Scratch::below(memory, name) } else { Scratch::new(name) }
+    }
+
+    fn below(parent: &Path, name: &str) -> Result<Scratch, String> {
+        let dir = TempDir::with_prefix_in(format!("outrider-{name}-"), parent)
+            .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+        Ok(Scratch(dir.path().to_path_buf(), dir))
     }
 
     /// An empty disk of 64 MiB.
@@ -206,13 +207,11 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What is mounted there is not ours to remove.
+        // Removal would descend into the mounted file system.
         if mounted_below(&self.0) {
-            eprintln!("xtask: {} has something mounted, and is left", self.0.display());
-            return;
+            eprintln!("xtask: {} still has a mount; not removing it", self.0.display());
+            self.1.disable_cleanup(true);
         }
-        // A directory left behind in the place for temporary files hurts nobody.
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -226,20 +225,20 @@ pub(crate) struct Guest {
     deadline: Instant,
 }
 
-/// How a guest ended: its status, and all it said.
+/// The exit status and console output of a guest.
 pub(crate) struct Ended {
     pub(crate) status: Option<i32>,
     pub(crate) lines: Vec<String>,
 }
 
 impl Guest {
-    /// Starts the image on such a machine; it has `patience` to end.
+    /// Boots the image. All waits for this guest fail once `timeout` has passed.
     pub(crate) fn start(
         setup: &Setup,
         image: &Path,
         disk: &Path,
         scratch: &Scratch,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Guest, String> {
         let control = scratch.0.join("control");
         let mut command = setup.command(image, disk);
@@ -250,11 +249,11 @@ impl Guest {
         let mut child = command.spawn().map_err(|error| format!("QEMU: {error}"))?;
         let console = child.stdout.take().ok_or("QEMU has no console")?;
         let lines = watch(console);
-        let deadline = started + patience;
+        let deadline = started + timeout;
         Ok(Guest { child, lines, seen: Vec::new(), control, started, deadline })
     }
 
-    /// How long ago QEMU was started.
+    /// The time since QEMU was started.
     pub(crate) fn age(&self) -> Duration {
         self.started.elapsed()
     }
@@ -266,43 +265,45 @@ impl Guest {
         Ok(line)
     }
 
-    /// Waits until the guest says something that contains `part`.
+    /// Waits for a console line that contains `part`.
     pub(crate) fn wait_for(&mut self, part: &str) -> Result<(), String> {
         loop {
             match self.next_line() {
                 Ok(line) if line.contains(part) => return Ok(()),
                 Ok(_) => {}
-                Err(_) => return Err(format!("it never said '{part}', but:\n{}", self.said())),
+                Err(_) => {
+                    return Err(format!(
+                        "the guest did not print '{part}'; its output:\n{}",
+                        self.output()
+                    ));
+                }
             }
         }
     }
 
-    /// Waits until the guest has ended.
+    /// Waits for the guest to exit.
     pub(crate) fn wait(mut self) -> Result<Ended, String> {
         loop {
             match self.next_line() {
                 Ok(_) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(format!("it did not end, and said:\n{}", self.said()));
+                    return Err(format!("the guest did not exit; its output:\n{}", self.output()));
                 }
             }
         }
-        // The console is closed: QEMU is about to end.
-        while Instant::now() < self.deadline {
-            match self.child.try_wait() {
-                Ok(Some(status)) => {
-                    let lines = std::mem::take(&mut self.seen);
-                    return Ok(Ended { status: status.code(), lines });
-                }
-                Ok(None) => thread::sleep(Duration::from_millis(2)),
-                Err(error) => return Err(format!("QEMU: {error}")),
+        // The console is closed, so QEMU is about to exit.
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        match until(left, || self.child.try_wait().transpose()) {
+            Some(Ok(status)) => {
+                Ok(Ended { status: status.code(), lines: std::mem::take(&mut self.seen) })
             }
+            Some(Err(error)) => Err(format!("QEMU: {error}")),
+            None => Err(format!("QEMU did not exit; the guest's output:\n{}", self.output())),
         }
-        Err(format!("QEMU did not end; the guest said:\n{}", self.said()))
     }
 
-    /// Types at the guest's console.
+    /// Writes to the guest's console.
     pub(crate) fn type_in(&mut self, bytes: &[u8]) -> Result<(), String> {
         let console = self.child.stdin.as_mut().ok_or("QEMU has no console")?;
         let typed = console.write_all(bytes).and_then(|()| console.flush());
@@ -314,14 +315,14 @@ impl Guest {
         control(&self.control, commands)
     }
 
-    fn said(&self) -> String {
+    fn output(&self) -> String {
         self.seen.join("\n")
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -336,7 +337,8 @@ pub(crate) fn control(socket: &Path, commands: &[&str]) -> Result<(), String> {
     for command in ["qmp_capabilities"].iter().chain(commands) {
         writeln!(stream, "{{\"execute\": \"{command}\"}}").map_err(fail)?;
         loop {
-            let answer = answers.next().ok_or("QEMU's monitor hung up")?.map_err(fail)?;
+            let answer =
+                answers.next().ok_or("QEMU's monitor closed the connection")?.map_err(fail)?;
             if answer.contains("\"error\"") {
                 return Err(format!("QEMU's monitor: {answer}"));
             }

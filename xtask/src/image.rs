@@ -1,8 +1,9 @@
-//! Builds the bootable image, and proves what can be read from it.
+//! The build of the bootable image, and the audit of its ELF file. The audit checks that:
 //!
 //! * No allocator is linked in.
-//! * Every segment is written or executed, never both, and each lies on pages of its own.
-//! * What is loaded is smaller than [`BYTES_MAX`].
+//! * No segment is both writable and executable, and no two segments share a page.
+//! * The loaded size is at most [`BYTES_MAX`].
+//! * The image has the `defmt` section and the build id that the trace decoder needs.
 
 use crate::tools::{Failure, cargo_build, succeed, target};
 use object::elf::{PF_W, PF_X, PT_LOAD};
@@ -27,7 +28,7 @@ const ALLOCATOR_SYMBOLS: [&str; 7] = [
     "alloc5alloc",
 ];
 
-/// Builds the image; answers where it is.
+/// Builds the image, and returns its path.
 pub(crate) fn build() -> Result<PathBuf, Failure> {
     let mut command = cargo_build();
     command.args(["--release", "--package", PACKAGE, "--bins"]);
@@ -40,7 +41,7 @@ pub(crate) fn build() -> Result<PathBuf, Failure> {
     Ok(path())
 }
 
-/// Where [`build`] puts the image.
+/// The path of the image that [`build`] produces.
 pub(crate) fn path() -> PathBuf {
     target().join("release/outrider-image")
 }
@@ -55,7 +56,7 @@ pub(crate) fn run() -> Result<(), Failure> {
     Ok(())
 }
 
-/// What the image takes.
+/// The sizes of the image, in bytes.
 struct Report {
     file: u64,
     memory: u64,
@@ -66,8 +67,8 @@ impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "loaded {} KiB (code {} KiB), in memory {} KiB; no allocator; no segment both written \
-             and executed",
+            "loaded {} KiB (code {} KiB), in memory {} KiB; no allocator; no segment both \
+             writable and executable",
             self.file / 1024,
             self.text / 1024,
             self.memory / 1024
@@ -80,7 +81,7 @@ fn audit(bytes: &[u8]) -> Result<Report, String> {
     let symbols: Vec<&str> = elf.symbols().filter_map(|symbol| symbol.name().ok()).collect();
     for symbol in &symbols {
         if let Some(part) = ALLOCATOR_SYMBOLS.iter().find(|part| symbol.contains(*part)) {
-            return Err(format!("it holds an allocator ({part}): {symbol}"));
+            return Err(format!("it contains an allocator ({part}): {symbol}"));
         }
     }
     if !symbols.contains(&"memcpy") {
@@ -100,7 +101,7 @@ fn audit_segments(elf: &ElfFile64<'_, Endianness>) -> Result<Report, String> {
     for header in loaded {
         let (addr, flags) = (header.p_vaddr(endian), header.p_flags(endian));
         if flags & (PF_W | PF_X) == PF_W | PF_X {
-            return Err(format!("the segment at {addr:#x} is both written and executed"));
+            return Err(format!("the segment at {addr:#x} is both writable and executable"));
         }
         if addr % PAGE_BYTES != 0 || addr < end {
             return Err(format!("the segment at {addr:#x} shares a page with another"));
@@ -127,7 +128,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_program_with_an_allocator_does_not_pass() {
+    fn program_with_allocator_fails_audit() {
         let own = fs::read(std::env::current_exe().unwrap()).unwrap();
         let error = audit(&own).err().unwrap();
         assert!(error.contains("allocator"), "{error}");

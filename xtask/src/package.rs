@@ -1,12 +1,11 @@
-//! What is installed on a host: as a Debian package, as an archive to unpack at `/`, and as an RPM
-//! package.
+//! Packaging: a Debian package, an archive to unpack at `/`, and an RPM package.
 //!
 //! # Invariants
 //!
-//! * All hold the same tree, which is what `packaging/contents` lists, and pages that are made from
-//!   the program's own descriptions and the project's documents.
-//! * No script of a package stops a mount or a server.
-//! * Units and rules run the program that the tree holds.
+//! * All three contain the same tree: the files in `packaging/contents`, the manual pages that the
+//!   program generates, and the project's documents.
+//! * No package script stops a mount or a server.
+//! * The systemd unit and the udev rule run the packaged program.
 
 mod image;
 mod licences;
@@ -21,7 +20,7 @@ use tree::{Tree, clear};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// It comes with all others that Debian packages are made with.
+/// Its package also brings the other tools for building Debian packages.
 const SHLIBDEPS: Tool = Tool { program: "dpkg-shlibdeps", package: "dpkg-dev" };
 const RPMBUILD: Tool = Tool { program: "rpmbuild", package: "rpm" };
 const ANALYZE: Tool = Tool { program: "systemd-analyze", package: "systemd" };
@@ -31,20 +30,20 @@ pub(crate) struct Options {
     /// Build the program without optimisation, to try the package.
     #[arg(long)]
     dev: bool,
-    /// Make an RPM package as well.
+    /// Also build an RPM package.
     #[arg(long)]
     rpm: bool,
-    /// Make a Debian package of the server image as well, which QEMU boots.
+    /// Also build a Debian package of the server image.
     #[arg(long)]
     image: bool,
 }
 
-/// Makes the packages, and prints where they are.
+/// Builds the packages and prints their paths.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     if options.rpm {
         tools.need(&RPMBUILD)?;
     }
-    let (dir, tree) = lay(tools, options.dev)?;
+    let (dir, tree) = stage(tools, options.dev)?;
     let mut made = vec![archive(&dir, &tree)?];
     if options.rpm {
         made.push(rpm(&dir, &tree)?);
@@ -60,42 +59,42 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes the Debian package of the program that tests use, and looks whether all is there.
+/// Builds the Debian package from the tests' build of the program, and checks its contents.
 pub(crate) fn check(tools: &Tools) -> Result<(), Failure> {
-    let (dir, tree) = lay(tools, true)?;
+    let (dir, tree) = stage(tools, true)?;
     deb(&dir, &tree, "none").map(drop)
 }
 
-/// Lays out what is installed; answers where packages go, and the tree.
-fn lay(tools: &Tools, dev: bool) -> Result<(PathBuf, Tree), Failure> {
+/// Stages the files to install. Returns the output directory and the tree.
+fn stage(tools: &Tools, dev: bool) -> Result<(PathBuf, Tree), Failure> {
     tools.need(&SHLIBDEPS)?;
     tools.need(&ANALYZE)?;
     let program = build_program(dev)?;
     let dir = target().join("packages");
-    let tree = Tree::lay(&dir.join("tree"), &program)?;
+    let tree = Tree::stage(&dir.join("tree"), &program)?;
     tree.compare(&read(&root().join("packaging/contents"))?)?;
     let unit = tree::unit()?.replace(tree::PROGRAM, &program.display().to_string());
     verify(&dir.join("units"), tree::UNIT, &unit)?;
     Ok((dir, tree))
 }
 
-/// Lets systemd read the unit of this name. What it runs must be there.
+/// Checks a unit with `systemd-analyze verify`. The programs that it runs must exist.
 fn verify(dir: &Path, name: &str, unit: &str) -> Result<(), Failure> {
     write(&dir.join(name), unit, 0o644)?;
     let mut analyze = Command::new(ANALYZE.program);
     analyze.args(["verify", "--man=no"]).arg(dir.join(name.replace('@', "@0")));
-    let said = analyze.output().map_err(|error| failed(Path::new(ANALYZE.program), error))?;
-    let (status, said) = (said.status, String::from_utf8_lossy(&said.stderr).into_owned());
-    // What it finds it only says, and it finds it in units of this machine as well.
+    let printed = analyze.output().map_err(|error| failed(Path::new(ANALYZE.program), error))?;
+    let (status, printed) = (printed.status, String::from_utf8_lossy(&printed.stderr).into_owned());
+    // It reports problems without failing, and also reports those of this machine's own units.
     let stem = name.trim_end_matches(".service");
-    match said.lines().find(|line| line.contains(stem)) {
-        Some(line) => Err(Failure(format!("{name} is no good unit: {line}"))),
-        None if !status.success() => Err(Failure(format!("systemd-analyze failed: {said}"))),
+    match printed.lines().find(|line| line.contains(stem)) {
+        Some(line) => Err(Failure(format!("{name} is not a valid unit: {line}"))),
+        None if !status.success() => Err(Failure(format!("systemd-analyze failed: {printed}"))),
         None => Ok(()),
     }
 }
 
-/// The tree to unpack at `/`. Without its directories: where `/usr/sbin` is a link, it stays one.
+/// Builds the archive. It has no directory entries, so a `/usr/sbin` that is a symlink stays one.
 fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let path = dir.join(format!("outrider-{VERSION}-{}.tar.xz", std::env::consts::ARCH));
     let list = dir.join("files");
@@ -130,18 +129,19 @@ fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-/// The packages that hold the libraries which the program in this package is linked with, in the
-/// versions that it needs.
+/// The packaged program's library dependencies, as versioned Debian packages.
 fn libraries(dir: &Path, package: &Path) -> Result<String, Failure> {
-    // It is asked about a source package, and wants to see one.
+    // dpkg-shlibdeps requires a source package.
     let source = dir.join("source");
     let control = "Source: outrider\n\nPackage: outrider\nArchitecture: any\n";
     write(&source.join("debian/control"), control, 0o644)?;
-    let mut ask = Command::new(SHLIBDEPS.program);
-    ask.current_dir(&source).arg("-O").arg(package.join("usr/bin/outrider"));
-    let said = output(SHLIBDEPS.program, &mut ask)?;
-    let found = said.trim().strip_prefix("shlibs:Depends=").map(str::to_owned);
-    found.ok_or_else(|| Failure(format!("{} said {said:?}", SHLIBDEPS.program)))
+    let mut command = Command::new(SHLIBDEPS.program);
+    command.current_dir(&source).arg("-O").arg(package.join("usr/bin/outrider"));
+    let printed = output(SHLIBDEPS.program, &mut command)?;
+    let found = printed.trim().strip_prefix("shlibs:Depends=").map(str::to_owned);
+    found.ok_or_else(|| {
+        Failure(format!("unexpected output from {}: {printed:?}", SHLIBDEPS.program))
+    })
 }
 
 fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
@@ -165,7 +165,7 @@ fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-/// Runs what has nothing to say unless it fails.
+/// Runs a command and discards its standard output.
 fn run_quietly(what: &str, command: &mut Command) -> Result<(), Failure> {
     output(what, command).map(drop)
 }
@@ -178,7 +178,7 @@ fn read(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path).map_err(|error| failed(path, error))
 }
 
-/// Writes a file, in directories that it makes.
+/// Writes a file, creating its parent directories.
 fn write(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<(), Failure> {
     let write = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;

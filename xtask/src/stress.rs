@@ -1,7 +1,9 @@
-//! Long or random runs: the simulator, proofs over many seeds, fuzzing, torture and upgrades.
+//! Long or random runs: the simulator, coverage over many seeds, fuzzing, torture, upgrades and
+//! stress scripts.
 
 pub(crate) mod fuzz;
 pub(crate) mod prove;
+pub(crate) mod scripts;
 pub(crate) mod simulate;
 pub(crate) mod torture;
 pub(crate) mod upgrade;

@@ -1,4 +1,4 @@
-//! The programs that the chores call, and how they come onto this machine.
+//! External programs that the tasks run, and their installation.
 
 use std::fmt::Display;
 use std::io::IsTerminal;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::{env, fmt, fs};
 
-/// Why a chore failed, in one line that says what to do where something can be done.
+/// The reason why a task failed, in one line, with the remedy if there is one.
 #[derive(Debug)]
 pub(crate) struct Failure(pub(crate) String);
 
@@ -35,17 +35,17 @@ impl fmt::Display for Failure {
 /// The root of the workspace.
 pub(crate) fn root() -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    own.parent().expect("xtask lies in the workspace").to_path_buf()
+    own.parent().expect("xtask is in the workspace").to_path_buf()
 }
 
-/// Cargo, run in the workspace's root. The toolchain is the one that runs this.
+/// A cargo command in the workspace's root, with the toolchain that runs xtask.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root()).stdin(Stdio::null());
     command
 }
 
-/// Its build. Who looks on sees how far it is; a log has only what is wrong.
+/// A `cargo build` command. It shows progress on a terminal, and otherwise only problems.
 pub(crate) fn cargo_build() -> Command {
     let mut command = cargo();
     command.arg("build");
@@ -55,12 +55,12 @@ pub(crate) fn cargo_build() -> Command {
     command
 }
 
-/// Where cargo puts what it builds.
+/// Cargo's target directory.
 pub(crate) fn target() -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
-/// Builds the program `outrider`; answers where it is.
+/// Builds `outrider`, and returns its path.
 pub(crate) fn build_program(dev: bool) -> Result<PathBuf, Failure> {
     if dev {
         return build_test_program("outrider");
@@ -71,8 +71,8 @@ pub(crate) fn build_program(dev: bool) -> Result<PathBuf, Failure> {
     Ok(target().join("release/outrider"))
 }
 
-/// Builds a program as tests use it; answers where it is. Of the whole workspace, because what
-/// crates are built with depends on who else is asked for: so the tests' are used.
+/// Builds a program as the tests do, and returns its path. `--workspace` selects the same
+/// dependency features as the tests' build, whose artifacts are then reused.
 pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {
     let mut command = cargo_build();
     command.args(["--workspace", "--bin", name]);
@@ -80,12 +80,12 @@ pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {
     Ok(target().join("debug").join(name))
 }
 
-/// Ports of 127.0.0.1 that nobody used a moment ago, and that the system gives to nobody who leaves
-/// the choice to it, as everybody who connects to something does.
+/// Ports of 127.0.0.1 that were free a moment ago. They are below the ephemeral range, so outgoing
+/// connections do not take them.
 pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     const PORTS: Range<u16> = 10_000..32_000;
     static ASKED: AtomicU16 = AtomicU16::new(0);
-    // Processes that run side by side look in different places.
+    // Concurrent processes start at different ports.
     let first = std::process::id().wrapping_mul(61);
     let asked = || first.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed).into());
     let port = |nth: u32| PORTS.start + (nth % u32::from(PORTS.end - PORTS.start)) as u16;
@@ -97,37 +97,38 @@ pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     Ok(free)
 }
 
-/// Whether something is mounted at this directory or below. Asks the system, and not the mount,
-/// which may not answer.
+/// Whether something is mounted at or below `dir`. Reads the mount table, because the mount itself
+/// may not respond.
 pub(crate) fn mounted_below(dir: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
     points.map(|point| point.replace("\\040", " ")).any(|point| Path::new(&point).starts_with(dir))
 }
 
-/// Runs the command; fails with what it is called when it does.
+/// Runs the command, which must succeed. `what` names it in messages.
 pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> {
     eprintln!("xtask: {what}");
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure(format!("{what} failed: {status}"))),
-        Err(error) => Err(Failure(format!("{what} can't be run: {error}"))),
+        Err(error) => Err(Failure(format!("cannot run {what}: {error}"))),
     }
 }
 
-/// What the command prints; fails with what it is called when it does.
+/// Runs the command, which must succeed, and returns its output. `what` names it in messages.
 pub(crate) fn output(what: &str, command: &mut Command) -> Result<String, Failure> {
     let output = command
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| Failure(format!("{what} can't be run: {error}")))?;
+        .map_err(|error| Failure(format!("cannot run {what}: {error}")))?;
     if !output.status.success() {
         return Err(Failure(format!("{what} failed: {}", output.status)));
     }
-    String::from_utf8(output.stdout).map_err(|_| Failure(format!("{what} printed no text")))
+    String::from_utf8(output.stdout)
+        .map_err(|_| Failure(format!("the output of {what} is not UTF-8")))
 }
 
-/// A program that a chore needs, and the Debian package it is in.
+/// A program that a task needs, and its Debian package.
 pub(crate) struct Tool {
     pub(crate) program: &'static str,
     pub(crate) package: &'static str,
@@ -136,13 +137,13 @@ pub(crate) struct Tool {
 /// The emulator that boots the image.
 pub(crate) const QEMU: Tool = Tool { program: "qemu-system-x86_64", package: "qemu-system-x86" };
 
-/// What unmounts a file system of a user.
+/// The program that unmounts FUSE file systems.
 pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fuse3" };
 
-/// What reads a mount's counters, which are an extended attribute.
+/// The program that reads a mount's counters from their extended attribute.
 pub(crate) const GETFATTR: Tool = Tool { program: "getfattr", package: "attr" };
 
-/// Programs that tests give a volume's device to.
+/// Programs with which tests try to reformat a volume's device.
 pub(crate) const DEVICE_TAKERS: [Tool; 5] = [
     Tool { program: "mkfs.ext4", package: "e2fsprogs" },
     Tool { program: "mkfs.xfs", package: "xfsprogs" },
@@ -151,36 +152,36 @@ pub(crate) const DEVICE_TAKERS: [Tool; 5] = [
     Tool { program: "sfdisk", package: "fdisk" },
 ];
 
-/// How missing tools are dealt with.
+/// The policy for missing tools.
 pub(crate) struct Tools {
-    /// Install them, where that is possible without asking.
+    /// Install them, if that needs no interaction.
     pub(crate) install: bool,
 }
 
 impl Tools {
-    /// Sees to it that the tool is there; fails when it is not to be had.
+    /// Installs the tool if necessary. Fails if it is unavailable.
     pub(crate) fn need(&self, tool: &Tool) -> Result<(), Failure> {
         match self.have(tool) {
             true => Ok(()),
-            false => Err(Failure(format!("{} is needed", tool.program))),
+            false => Err(Failure(format!("{} is required", tool.program))),
         }
     }
 
-    /// Sees to it that volumes can be mounted; fails when they can't.
+    /// Checks that volumes can be mounted, and installs fusermount3 if necessary.
     pub(crate) fn need_mounts(&self) -> Result<(), Failure> {
         self.need(&FUSERMOUNT)?;
         match has_fuse() {
             true => Ok(()),
             false => Err(Failure::new(
-                "/dev/fuse is needed: load the kernel's module fuse; a container must be given \
+                "/dev/fuse is required: load the fuse kernel module; a container must be given \
                  the device (docker run --device /dev/fuse --cap-add SYS_ADMIN)",
             )),
         }
     }
 
-    /// Sees to it that the tool is there; `false` when it is not to be had.
+    /// Installs the tool if necessary. Returns `false` if it is unavailable.
     pub(crate) fn have(&self, tool: &Tool) -> bool {
-        /// Packages are installed one after the other, whoever asks.
+        /// Serialises installations across threads.
         static ONE: Mutex<()> = Mutex::new(());
         let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
         if find(tool.program).is_some() {
@@ -194,7 +195,7 @@ impl Tools {
             let what = format!("apt-get {}", arguments.join(" "));
             let mut command = Command::new("apt-get");
             command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
-            // What apt says is no result of ours.
+            // Keep apt's output out of the task's results.
             command.stdin(Stdio::null()).stdout(Stdio::null());
             succeed(&what, &mut command)
         };
@@ -207,13 +208,13 @@ impl Tools {
     }
 }
 
-/// Where the program is, as the shell would find it.
+/// Searches `PATH` for the program.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
     env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
-/// Whether the kernel serves file systems of processes here.
+/// Whether FUSE is available.
 pub(crate) fn has_fuse() -> bool {
     Path::new("/dev/fuse").exists()
 }
@@ -228,7 +229,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn mount_points_are_known() {
+    fn mount_points_are_detected() {
         assert!(mounted_below(Path::new("/proc")));
         assert!(!mounted_below(Path::new("/proc/self")));
         assert!(!mounted_below(Path::new("/pro")));

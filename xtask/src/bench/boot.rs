@@ -1,7 +1,7 @@
-//! The benchmark `boot`: how long it takes from the start of QEMU until a server has answered its
-//! first greeting, beside a guest with the same devices that does nothing.
+//! The `boot` benchmark: time from the start of QEMU until the server answers its first greeting,
+//! compared with a stub guest that has the same devices and does nothing.
 //!
-//! Nothing is asserted. What the emulator itself takes stands in the first line; the rest is ours.
+//! The first row is QEMU's own start-up time. Nothing is asserted.
 
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Scratch, Setup};
 use crate::image;
@@ -13,10 +13,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const ROUNDS: usize = 10;
-/// What the server may take longer than the stub, on a machine that does nothing else.
+/// Target for the server's boot time above the stub's, on an idle machine.
 const ABOVE_STUB_MS: u32 = 150;
-const PATIENCE: Duration = Duration::from_secs(60);
-/// What a round measures, from the start of QEMU.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The points in time that a round measures, from the start of QEMU.
 const MARKS: [&str; 5] = [
     "stub guest: first byte on the console",
     "server: first line on the console",
@@ -25,14 +25,14 @@ const MARKS: [&str; 5] = [
     "server: first greeting answered",
 ];
 
-/// Measures, and prints the medians.
+/// Runs the benchmark and prints the medians.
 pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     tools.need(&QEMU)?;
-    let rig = Rig::new().map_err(Failure)?;
+    let fixture = Fixture::new().map_err(Failure)?;
     let mut times = [const { Vec::new() }; MARKS.len()];
     let mut above = Vec::new();
     for _ in 0..ROUNDS {
-        let round = rig.round().map_err(Failure)?;
+        let round = fixture.round().map_err(Failure)?;
         above.push(round[MARKS.len() - 1].saturating_sub(round[0]));
         times.iter_mut().zip(round).for_each(|(times, time)| times.push(time));
     }
@@ -41,7 +41,7 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
         println!("  {mark:<40} {:>6} ms", median(times).as_millis());
     }
     println!(
-        "  {:<40} {:>6} ms, at most {ABOVE_STUB_MS} wanted",
+        "  {:<40} {:>6} ms, target: at most {ABOVE_STUB_MS} ms",
         "above the stub",
         median(above).as_millis()
     );
@@ -53,7 +53,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     (times[ROUNDS / 2 - 1] + times[ROUNDS / 2]) / 2
 }
 
-struct Rig {
+struct Fixture {
     image: PathBuf,
     stub: PathBuf,
     visit: PathBuf,
@@ -63,8 +63,8 @@ struct Rig {
     scratch: Scratch,
 }
 
-impl Rig {
-    fn new() -> Result<Rig, String> {
+impl Fixture {
+    fn new() -> Result<Fixture, String> {
         let (image, visit) = (image::build()?, build_test_program("visit")?);
         let outrider = build_program(true)?;
         let scratch = Scratch::new("bench")?;
@@ -74,28 +74,28 @@ impl Rig {
         let mut mkfs = Command::new(&outrider);
         mkfs.args(["mkfs", "-s", "256M", "-Q", &format!("0,127.0.0.1,{port}")]).arg(&volume);
         output("outrider mkfs", &mut mkfs)?;
-        // Nobody else knows of the volume.
+        // No other host uses the volume.
         let host = "host=00112233445566778899aabbccddeeff alone";
         let append = format!("slot=0 ip=10.0.2.15/24 gw=10.0.2.2 listen={port} {host}");
         let mut setup = Setup::new(Machine::Microvm, &append);
         setup.forward = format!(",hostfwd=tcp:127.0.0.1:{port}-:{port}");
         setup.disk = ",share-rw=on";
         setup.blockdev = SHARED_BUFFERED;
-        Ok(Rig { image, stub, visit, volume, port, setup, scratch })
+        Ok(Fixture { image, stub, visit, volume, port, setup, scratch })
     }
 
     fn round(&self) -> Result<[Duration; MARKS.len()], String> {
         let stub = self.run_stub()?;
-        let mut visitor = Visitor::start(&self.visit, &self.volume, self.port)?;
+        let mut client = Client::start(&self.visit, &self.volume, self.port)?;
         let mut guest =
-            Guest::start(&self.setup, &self.image, &self.volume, &self.scratch, PATIENCE)?;
-        let mut said = |part| guest.wait_for(part).map(|()| guest.age());
-        let first = said("outrider: unikernel")?;
-        let elected = said("INFO elected")?;
-        let listening = said("INFO listens at")?;
-        visitor.visit()?;
+            Guest::start(&self.setup, &self.image, &self.volume, &self.scratch, TIMEOUT)?;
+        let mut time_of = |part| guest.wait_for(part).map(|()| guest.age());
+        let first = time_of("outrider: unikernel")?;
+        let elected = time_of("INFO elected")?;
+        let listening = time_of("INFO listens at")?;
+        client.visit()?;
         let greeted = guest.age();
-        visitor.end()?;
+        client.end()?;
         guest.type_in(&[STOP])?;
         guest.wait()?;
         Ok([stub, first, elected, listening, greeted])
@@ -111,28 +111,28 @@ impl Rig {
         let mut byte = [0];
         let read = child.stdout.as_mut().map(|console| console.read_exact(&mut byte));
         let took = start.elapsed();
-        // The stub ends the machine itself, right after its byte.
+        // The stub exits right after it has written its byte.
         child.wait().map_err(fail)?;
         read.ok_or("QEMU has no console")?.map_err(fail)?;
         Ok(took)
     }
 }
 
-/// A client that stands ready.
-struct Visitor {
+/// A client process that is started in advance and connects on request.
+struct Client {
     child: Child,
 }
 
-impl Visitor {
-    fn start(visit: &Path, volume: &Path, port: u16) -> Result<Visitor, String> {
+impl Client {
+    fn start(visit: &Path, volume: &Path, port: u16) -> Result<Client, String> {
         let mut command = Command::new(visit);
         command.arg("--wait").arg(volume).arg(format!("127.0.0.1:{port}")).arg("30");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let child = command.spawn().map_err(|error| format!("visit: {error}"))?;
-        Ok(Visitor { child })
+        Ok(Client { child })
     }
 
-    /// Lets it go; returns when its greeting was answered.
+    /// Makes the client connect, and returns when its greeting has been answered.
     fn visit(&mut self) -> Result<(), String> {
         let fail = |error: std::io::Error| format!("visit: {error}");
         let stdin = self.child.stdin.as_mut().ok_or("visit has no input")?;
@@ -149,16 +149,16 @@ impl Visitor {
     }
 }
 
-impl Drop for Visitor {
+impl Drop for Client {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The smallest guest: an ELF file with a PVH entry note, which writes a byte to the serial port
-/// and ends the machine.
+/// The smallest possible guest: an ELF file with a PVH entry note. It writes one byte to the serial
+/// port and exits.
 fn stub_image() -> Vec<u8> {
     const LOAD: u64 = 1 << 20;
     const HEADERS: u64 = 64 + 2 * 56;
@@ -178,16 +178,16 @@ fn stub_image() -> Vec<u8> {
     let longs = |image: &mut Vec<u8>, values: &[u64]| {
         values.iter().for_each(|value| image.extend(value.to_le_bytes()));
     };
-    // An executable for x86-64, its two program headers behind this one, no sections.
+    // ELF header: x86-64 executable, two program headers after this one, no sections.
     halves(&mut image, &[2, 62]);
     words(&mut image, &[1]);
     longs(&mut image, &[entry, 64, 0]);
     words(&mut image, &[0]);
     halves(&mut image, &[64, 56, 2, 64, 0, 0]);
-    // All of the file is loaded.
+    // PT_LOAD: the whole file.
     words(&mut image, &[1, 5]);
     longs(&mut image, &[0, LOAD, LOAD, bytes, bytes, 4096]);
-    // A note: XEN_ELFNOTE_PHYS32_ENTRY.
+    // PT_NOTE: XEN_ELFNOTE_PHYS32_ENTRY.
     words(&mut image, &[4, 4]);
     let note = LOAD + HEADERS;
     longs(&mut image, &[HEADERS, note, note, NOTE_BYTES, NOTE_BYTES, 4]);
@@ -205,7 +205,7 @@ mod tests {
     use object::read::elf::ElfFile64;
 
     #[test]
-    fn the_stub_is_an_elf_file() {
+    fn stub_is_a_valid_elf_file() {
         let image = stub_image();
         let elf = ElfFile64::<object::Endianness>::parse(image.as_slice()).unwrap();
         let code = usize::try_from(elf.entry() - (1 << 20)).unwrap();

@@ -1,22 +1,22 @@
-//! The benchmark `failover`: how long the users of a mount wait when the leader of three servers,
-//! processes or guests, is killed, or stopped in order, and how long it takes from nothing to a
-//! mount.
+//! The `failover` benchmark: how long a mount blocks when the leader of three servers (processes or
+//! guests) is killed or shut down, and the time from a cold start to a usable mount.
 //!
-//! What is timed are new files that are written and synced on a mount without a journal: that needs
-//! a commit, and a commit needs a leader. They follow each other without a pause from the signal
-//! until one was begun after the leader's end; the longest counts. The same with nothing wrong
-//! stands beside it. Nothing is asserted.
+//! The workload creates and syncs files on a mount without a journal, so each file needs a commit
+//! and thus a leader. Files are written back to back, from the signal until one has been started
+//! after the leader's exit. The longest one counts. The same operation without a fault is the
+//! baseline. Nothing is asserted.
 //!
-//! * A server that was ended is started again at once, and the next one is ended only when leases
-//!   have long passed, at another moment of the leader's renewals each time.
+//! A stopped server is restarted at once. The next fault comes several leases later, each time at a
+//! different phase of the leader's lease renewal.
 
+use crate::cluster::launcher::{Endpoint, Launcher};
 use crate::cluster::mount::Mount;
 use crate::cluster::process::Process;
-use crate::cluster::starter::{Seat, Starter};
 use crate::cluster::volume::{self, Volume};
-use crate::cluster::{Interrupt, Options, STATUS_STOPPED, STOP_PATIENCE, seats};
+use crate::cluster::{Options, STATUS_STOPPED, STOP_TIMEOUT, endpoints};
 use crate::guest::Scratch;
 use crate::image;
+use crate::interrupt::Interrupt;
 use crate::tools::{FUSERMOUNT, Failure, QEMU, Tools, build_program};
 use std::fs::{self, File};
 use std::io::Write;
@@ -26,10 +26,10 @@ use std::time::{Duration, Instant};
 
 const SERVERS: u8 = 3;
 const KILLS: u32 = 20;
-/// Times the whole cluster is started.
+/// Number of cold starts that are measured.
 const STARTS: u32 = 5;
 
-/// What is measured, and how long it may take.
+/// A lease period, and the target for failover after a kill.
 struct Setting {
     name: &'static str,
     lease: Duration,
@@ -40,15 +40,15 @@ const SETTINGS: [Setting; 2] = [
     Setting { name: "default", lease: Duration::from_secs(1), killed_max: Duration::from_secs(3) },
     Setting { name: "fast", lease: Duration::from_millis(200), killed_max: Duration::from_secs(1) },
 ];
-const STOPPED_MAX: Duration = Duration::from_millis(200);
+const SHUTDOWN_MAX: Duration = Duration::from_millis(200);
 const STARTED_MAX: Duration = Duration::from_secs(2);
 
-/// Measures, and prints what came of it.
+/// Runs the benchmark and prints the results.
 pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
-    let Choice { kills, qemu } = Choice::parse(options)?;
+    let Arguments { kills, qemu } = Arguments::parse(options)?;
     for (tool, needed) in [(&FUSERMOUNT, true), (&QEMU, qemu)] {
         if needed && !tools.have(tool) {
-            return Err(Failure(format!("{} is needed", tool.program)));
+            return Err(Failure(format!("{} is required", tool.program)));
         }
     }
     let image = if qemu { Some(image::build()?) } else { None };
@@ -60,102 +60,104 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         if qemu { "guests" } else { "servers" },
         scratch.0.display()
     )];
-    // Where others keep the processors busy, times say little.
+    // The times mean little on a busy machine.
     let load = || fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    report.push(format!("  load of the machine before: {}", load().trim_end()));
-    // Guests on an emulator are too slow for leases that suit processes.
+    report.push(format!("  load average before: {}", load().trim_end()));
+    // Emulated guests are too slow for the short lease.
     let settings = if qemu { &SETTINGS[..1] } else { &SETTINGS[..] };
     for setting in settings {
         let dir = scratch.0.join(setting.name);
         fs::create_dir(&dir).map_err(|error| Failure(format!("{}: {error}", dir.display())))?;
-        let mut rig = Rig::new(setting, &outrider, &dir, image.as_deref(), &interrupt, &scratch)?;
-        measure(setting, &mut rig, kills, &mut report)?;
+        let mut fixture =
+            Fixture::new(setting, &outrider, &dir, image.as_deref(), &interrupt, &scratch)?;
+        measure(setting, &mut fixture, kills, &mut report)?;
     }
-    report.push(format!("  and after: {}", load().trim_end()));
+    report.push(format!("  load average after: {}", load().trim_end()));
     for line in report {
         println!("{line}");
     }
     Ok(())
 }
 
-/// What is asked for.
-struct Choice {
+/// The benchmark's command-line options.
+struct Arguments {
     kills: u32,
     qemu: bool,
 }
 
-impl Choice {
-    fn parse(options: &[String]) -> Result<Choice, Failure> {
-        let mut choice = Choice { kills: KILLS, qemu: false };
+impl Arguments {
+    fn parse(options: &[String]) -> Result<Arguments, Failure> {
+        let mut arguments = Arguments { kills: KILLS, qemu: false };
         let mut options = options.iter();
         while let Some(option) = options.next() {
             match option.as_str() {
-                "--qemu" => choice.qemu = true,
+                "--qemu" => arguments.qemu = true,
                 "--kills" => {
                     let count = options.next().and_then(|count| count.parse().ok());
                     let count = count.filter(|count| *count > 0);
-                    choice.kills = count.ok_or_else(|| Failure::new("--kills takes a number"))?;
+                    arguments.kills =
+                        count.ok_or_else(|| Failure::new("--kills takes a positive number"))?;
                 }
-                _ => return Err(Failure::new("failover takes --kills N, --qemu, nothing else")),
+                _ => return Err(Failure::new("usage: failover [--kills N] [--qemu]")),
             }
         }
-        Ok(choice)
+        Ok(arguments)
     }
 }
 
 fn measure(
     setting: &Setting,
-    rig: &mut Rig,
+    fixture: &mut Fixture,
     kills: u32,
     report: &mut Vec<String>,
 ) -> Result<(), Failure> {
     let mut started = Vec::new();
     for start in 0..STARTS {
-        started.push(rig.start()?);
+        started.push(fixture.start()?);
         if start + 1 < STARTS {
-            rig.stop()?;
+            fixture.stop()?;
         }
     }
-    let (mut well, mut killed, mut stopped) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut baseline, mut killed, mut stopped) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..kills {
-        rig.settle(round)?;
-        well.push(rig.write()?);
-        killed.push(rig.end_leader(Process::kill)?);
-        rig.settle(round)?;
-        stopped.push(rig.end_leader(Process::ask)?);
+        fixture.settle(round)?;
+        baseline.push(fixture.write()?);
+        killed.push(fixture.end_leader(Process::kill)?);
+        fixture.settle(round)?;
+        stopped.push(fixture.end_leader(Process::request_stop)?);
     }
-    rig.stop()?;
+    fixture.stop()?;
     let lease_ms = setting.lease.as_millis();
     report.push(format!("  {}: leases of {lease_ms} ms, {kills} rounds", setting.name));
-    report.push(row("nothing is wrong", well, None));
-    report.push(row("the leader is killed", killed, Some(setting.killed_max)));
-    report.push(row("the leader is stopped", stopped, Some(STOPPED_MAX)));
-    report.push(row("from nothing to mounted", started, Some(STARTED_MAX)));
-    report.push(format!("    servers that ended by themselves: {}", rig.died));
+    report.push(row("no fault", baseline, None));
+    report.push(row("leader killed", killed, Some(setting.killed_max)));
+    report.push(row("leader shut down", stopped, Some(SHUTDOWN_MAX)));
+    report.push(row("cold start to mounted", started, Some(STARTED_MAX)));
+    report.push(format!("    unexpected server exits: {}", fixture.died));
     Ok(())
 }
 
-fn row(what: &str, mut times: Vec<Duration>, wanted: Option<Duration>) -> String {
+fn row(what: &str, mut times: Vec<Duration>, target: Option<Duration>) -> String {
     times.sort_unstable();
     let (middle, most) = (times[times.len() / 2].as_millis(), times[times.len() - 1].as_millis());
-    let wanted = wanted.map_or(String::new(), |wanted| {
-        let missed = times.iter().filter(|time| **time >= wanted).count();
-        format!(", below {} ms wanted, missed {missed} of {}", wanted.as_millis(), times.len())
+    let target = target.map_or(String::new(), |target| {
+        let missed = times.iter().filter(|time| **time >= target).count();
+        format!(", target: below {} ms, missed {missed} of {}", target.as_millis(), times.len())
     });
-    format!("    {what:<26} p50 {middle:>5} ms, max {most:>5} ms{wanted}")
+    format!("    {what:<26} p50 {middle:>5} ms, max {most:>5} ms{target}")
 }
 
 struct Server {
-    seat: Seat,
+    endpoint: Endpoint,
     process: Process,
 }
 
-/// The cluster that is measured. Its processes end with this, in order if they can.
-struct Rig {
+/// The cluster under test. Dropping it shuts its processes down, cleanly if possible.
+struct Fixture {
     outrider: PathBuf,
     volume: Volume,
-    starter: Starter,
-    seats: Vec<Seat>,
+    launcher: Launcher,
+    endpoints: Vec<Endpoint>,
     dir: PathBuf,
     lease: Duration,
     interrupt: Interrupt,
@@ -163,13 +165,13 @@ struct Rig {
     mount: Option<Mount>,
     files: u32,
     mounts: u32,
-    /// Servers that ended and were not told to: their witness killed them, for they were not let
-    /// run for as long as a lease.
+    /// Servers that exited unasked: their watchdog killed them because they were not scheduled for
+    /// a whole lease.
     died: u32,
 }
 
-impl Rig {
-    /// A new volume in a directory; servers are guests, if there is an image.
+impl Fixture {
+    /// Creates a volume in `dir`. The servers are guests if there is an `image`.
     fn new(
         setting: &Setting,
         outrider: &Path,
@@ -177,24 +179,24 @@ impl Rig {
         image: Option<&Path>,
         interrupt: &Interrupt,
         scratch: &Scratch,
-    ) -> Result<Rig, Failure> {
+    ) -> Result<Fixture, Failure> {
         let path = dir.join("volume");
         let lease_ms = setting.lease.as_millis().to_string();
         volume::make(outrider, &path, "1G", SERVERS, &["--lease-ms", &lease_ms])?;
         let volume = Volume::prepare(outrider, &path, "1G", SERVERS)?;
-        let starter = match image {
+        let launcher = match image {
             Some(image) => {
                 let options = Options::for_command(String::new());
-                Starter::guests(image.to_path_buf(), &volume, &options, scratch)?
+                Launcher::guests(image.to_path_buf(), &volume, &options, scratch)?
             }
-            None => Starter::Hosted,
+            None => Launcher::Hosted,
         };
-        let (seats, _) = seats(&volume, SERVERS, dir, false)?;
-        Ok(Rig {
+        let (endpoints, _) = endpoints(&volume, SERVERS, dir, false)?;
+        Ok(Fixture {
             outrider: outrider.to_path_buf(),
             volume,
-            starter,
-            seats,
+            launcher,
+            endpoints,
             dir: dir.to_path_buf(),
             lease: setting.lease,
             interrupt: interrupt.clone(),
@@ -206,11 +208,11 @@ impl Rig {
         })
     }
 
-    /// Starts everything at once; how long it took until the mount was there.
+    /// Starts the servers and the mount together, and returns the time until the mount is usable.
     fn start(&mut self) -> Result<Duration, Failure> {
         let began = Instant::now();
-        for seat in self.seats.clone() {
-            let server = self.server(seat)?;
+        for endpoint in self.endpoints.clone() {
+            let server = self.server(endpoint)?;
             self.servers.push(server);
         }
         self.mounts += 1;
@@ -218,36 +220,36 @@ impl Rig {
         let mount =
             Mount::start("mount", &self.outrider, &self.volume.path, dir, Some("nojournal"))?;
         let interrupt = self.interrupt.clone();
-        self.mount.insert(mount).wait(|| interrupt.came())?;
+        self.mount.insert(mount).wait(|| interrupt.is_requested())?;
         Ok(began.elapsed())
     }
 
-    fn server(&self, seat: Seat) -> Result<Server, Failure> {
-        let process = self.starter.start(&self.outrider, &self.volume, &seat)?;
-        Ok(Server { seat, process })
+    fn server(&self, endpoint: Endpoint) -> Result<Server, Failure> {
+        let process = self.launcher.start(&self.outrider, &self.volume, &endpoint)?;
+        Ok(Server { endpoint, process })
     }
 
-    /// Ends everything in order.
+    /// Shuts everything down cleanly.
     fn stop(&mut self) -> Result<(), Failure> {
-        let mut in_order = self.mount.take().is_none_or(Mount::end);
-        let expected = if self.starter.is_guests() { STATUS_STOPPED } else { 0 };
+        let mut is_clean = self.mount.take().is_none_or(Mount::end);
+        let expected = if self.launcher.is_guests() { STATUS_STOPPED } else { 0 };
         for mut server in self.servers.drain(..) {
             if server.process.ended().is_some() {
                 self.died += 1;
                 continue;
             }
-            let status = server.process.end(STOP_PATIENCE).and_then(|status| status.code());
-            in_order &= status == Some(expected);
+            let status = server.process.end(STOP_TIMEOUT).and_then(|status| status.code());
+            is_clean &= status == Some(expected);
         }
-        if in_order { Ok(()) } else { Err(Failure::new("the cluster did not stop in order")) }
+        if is_clean { Ok(()) } else { Err(Failure::new("the cluster did not shut down cleanly")) }
     }
 
-    /// Lets leases pass, and a part of another one, with all servers running.
+    /// Restarts dead servers, then waits for two leases and a varying fraction of a third.
     fn settle(&mut self, round: u32) -> Result<(), Failure> {
         for at in 0..self.servers.len() {
             if self.servers[at].process.ended().is_some() {
                 self.died += 1;
-                self.servers[at] = self.server(self.servers[at].seat.clone())?;
+                self.servers[at] = self.server(self.servers[at].endpoint.clone())?;
             }
         }
         let part = self.lease * (round * 37 % 100) / 100;
@@ -255,9 +257,9 @@ impl Rig {
         Ok(())
     }
 
-    /// How long it takes to write and sync a file.
+    /// Writes and syncs a file, and returns the time that this took.
     fn write(&mut self) -> Result<Duration, Failure> {
-        if self.interrupt.came() {
+        if self.interrupt.is_requested() {
             return Err(Failure::new("interrupted"));
         }
         self.files += 1;
@@ -272,10 +274,10 @@ impl Rig {
         Ok(began.elapsed())
     }
 
-    /// Ends the leader and starts it again; the longest that a file took meanwhile, of those that
-    /// were written one after the other until one was begun after the leader's end.
+    /// Stops the leader with `end` and restarts it. Writes files until one has been started after
+    /// the leader's exit, and returns the longest time that one took.
     fn end_leader(&mut self, end: impl FnOnce(&mut Process)) -> Result<Duration, Failure> {
-        // Leases have passed: whoever said it last has said it.
+        // Several leases have passed, so the last server that began to listen is the leader.
         let by_time = |server: &Server| server.process.listening();
         let leader = (0..self.servers.len()).max_by_key(|at| by_time(&self.servers[*at]));
         let mut server = self.servers.remove(leader.ok_or_else(|| Failure::new("no servers"))?);
@@ -288,16 +290,16 @@ impl Rig {
                 break;
             }
         }
-        server.process.wait_or_kill(STOP_PATIENCE);
-        let again = self.server(server.seat)?;
+        server.process.wait_or_kill(STOP_TIMEOUT);
+        let again = self.server(server.endpoint)?;
         self.servers.push(again);
         Ok(longest)
     }
 }
 
-impl Drop for Rig {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        // It fails only after something else has.
+        // This fails only after another failure, which has been reported.
         let _ = self.stop();
     }
 }

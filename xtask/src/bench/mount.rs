@@ -1,29 +1,27 @@
-//! The benchmark `mount`: what programs do with files, as fast as they can, on a mount and on other
-//! file systems.
+//! The `mount` benchmark: file operations at full speed, on Outrider and on other file systems.
 //!
 //! # Invariants
 //!
-//! * All file systems are measured in turn, phase by phase, on files that lie side by side: what
-//!   else the machine does meets all of them. A ratio is one of neighbours in time, and stands with
-//!   its quartiles.
-//! * Processor time and switches of threads are those of the threads that ask and of the processes
-//!   that answer, as the scheduler counts them. What the kernel does in threads of its own isn't in
-//!   them.
+//! * The file systems take turns in each phase, and their backing files are on the same disk, so
+//!   other load on the machine affects them all. Each ratio compares samples of the same round, and
+//!   is reported with its quartiles.
+//! * CPU time and context switches are the scheduler's counts for the workload threads and the
+//!   serving processes. Kernel threads are not included.
 //! * Nothing is asserted.
-//! * However it ends, what was mounted is unmounted, and what was started is stopped.
+//! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
-mod figures;
+mod cpu;
 mod passthrough;
 mod phases;
-mod spent;
+mod results;
 mod systems;
 
-use crate::cluster::Interrupt;
 use crate::guest::Scratch;
+use crate::interrupt::Interrupt;
 use crate::tools::{Failure, Tools, build_program};
 use clap::Parser;
-use figures::Figures;
-use phases::{CHAINS, Chain, Place, Spread, Step};
+use phases::{GROUPS, Group, Phase, Placement, Worker};
+use results::Results;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
 use std::io::ErrorKind;
@@ -33,21 +31,21 @@ use std::time::Duration;
 use systems::System;
 
 #[derive(Parser)]
-#[command(name = "cargo xtask bench mount", about = "Measures a mount beside other file systems")]
+#[command(name = "cargo xtask bench mount", about = "Compare a mount with other file systems")]
 struct Options {
-    /// Only groups of phases with one of these words in their names: names,
-    /// directories, small, synced, fresh, mounts, one, large, transfers.
+    /// Run only the groups of phases whose names contain one of these words: names, directories,
+    /// small, synced, fresh, mounts, one, large, transfers.
     phases: Vec<String>,
-    /// How often each phase is measured.
+    /// Number of times that each phase is measured.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// How long each phase takes.
+    /// Duration of each phase.
     #[arg(long, value_name = "MS", default_value_t = 300)]
     phase_ms: u64,
-    /// Measure another program `outrider` too, for instance one of before a change; repeatable.
+    /// Also measure this `outrider` program, such as an older build; may be repeated.
     #[arg(long, value_name = "PROGRAM")]
     beside: Vec<PathBuf>,
-    /// Leave ext4 and passthrough_hp out.
+    /// Skip ext4 and passthrough_hp.
     #[arg(long)]
     alone: bool,
     /// Build the program without optimisation.
@@ -55,24 +53,24 @@ struct Options {
     dev: bool,
 }
 
-/// Measures, and prints what came of it.
+/// Runs the benchmark and prints the results.
 pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let name = "cargo xtask bench mount".to_owned();
     let options = Options::try_parse_from(std::iter::once(&name).chain(options));
     let options = options.unwrap_or_else(|error| error.exit());
-    let wanted = |chain: &&Chain| {
-        let named = |word: &String| chain.name.contains(word.as_str());
+    let wanted = |group: &&Group| {
+        let named = |word: &String| group.name.contains(word.as_str());
         options.phases.is_empty() || options.phases.iter().any(named)
     };
-    let chains: Vec<&Chain> = CHAINS.iter().filter(wanted).collect();
-    if chains.is_empty() {
-        return Err(Failure::new("no phase has such a name; --help has them all"));
+    let groups: Vec<&Group> = GROUPS.iter().filter(wanted).collect();
+    if groups.is_empty() {
+        return Err(Failure::new("no group of phases has that name; see --help"));
     }
     tools.need_mounts()?;
     let outrider = build_program(options.dev)?;
     let passthrough = if options.alone { None } else { passthrough::build() };
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::new("yardstick").map_err(Failure)?;
+    let scratch = Scratch::new("bench-mount").map_err(Failure)?;
     let mut systems = vec![System::outrider("this mount", &outrider, &scratch.0.join("this"))?];
     for (number, other) in options.beside.iter().enumerate() {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
@@ -85,44 +83,44 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     if !options.alone {
         systems.push(System::ext4("ext4", &scratch.0.join("ext4"))?);
     }
-    let mut figures = Figures::new(systems.iter().map(|system| system.name.clone()).collect());
+    let mut results = Results::new(systems.iter().map(|system| system.name.clone()).collect());
     let time = Duration::from_millis(options.phase_ms);
     for round in 0..options.rounds {
         eprintln!("xtask: round {} of {}", round + 1, options.rounds);
-        for chain in &chains {
-            for threads in chain.threads {
+        for group in &groups {
+            for threads in group.threads {
                 for turn in 0..systems.len() {
                     let index = (turn + round as usize) % systems.len();
-                    let mut run = Run { chain, threads: *threads, time, interrupt: &interrupt };
-                    run.on(&mut systems[index], |step, sample| {
-                        figures.add(chain, step, *threads, index, sample);
+                    let mut run = Run { group, threads: *threads, time, interrupt: &interrupt };
+                    run.on(&mut systems[index], |phase, sample| {
+                        results.add(group, phase, *threads, index, sample);
                     })?;
                 }
             }
         }
     }
     drop(systems);
-    figures.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
+    results.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
     if let Ok(took) = phases::bare_sync(&scratch.0.join("bare"), time) {
         println!("  the bare disk writes and flushes 4 KiB in {} us", took.as_micros());
     }
     Ok(())
 }
 
-/// What a phase came to.
+/// The result of one phase.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
-    /// In a second.
+    /// Operations a second.
     rate: f64,
-    /// Microseconds of the processor for each.
-    processor: f64,
-    /// Switches of threads for each.
+    /// Microseconds of CPU time for each operation.
+    cpu_time: f64,
+    /// Context switches for each operation.
     switches: f64,
 }
 
-/// Some phases that follow each other, on one file system.
+/// One run of a group of phases on one file system.
 struct Run<'a> {
-    chain: &'a Chain,
+    group: &'a Group,
     threads: usize,
     time: Duration,
     interrupt: &'a Interrupt,
@@ -132,78 +130,77 @@ impl Run<'_> {
     fn on(
         &mut self,
         system: &mut System,
-        mut add: impl FnMut(&Step, Sample),
+        mut add: impl FnMut(&Phase, Sample),
     ) -> Result<(), Failure> {
-        let top = Path::new(self.chain.name);
+        let top = Path::new(self.group.name);
         let top_dir = system.dirs[0].join(top);
         let fail = |error: std::io::Error| Failure(format!("{}: {error}", top_dir.display()));
         fs::create_dir(&top_dir).map_err(fail)?;
         let mut made = vec![0; self.threads];
-        for step in self.chain.steps {
-            if self.interrupt.came() {
+        for phase in self.group.phases {
+            if self.interrupt.is_requested() {
                 return Err(Failure::new("interrupted"));
             }
-            if step.fresh {
+            if phase.fresh {
                 system.remount()?;
             }
-            match self.step(step, system, top, &mut made) {
-                Ok(sample) if step.is_told() => add(step, sample),
+            match self.phase(phase, system, top, &mut made) {
+                Ok(sample) if phase.is_measured() => add(phase, sample),
                 Ok(_) => {}
-                // Not all can do everything: passthrough_hp writes nothing directly, and makes no
-                // holes.
+                // passthrough_hp supports neither direct writes nor punching holes.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported)
                         && system.below.is_some() => {}
                 Err(error) => {
-                    return Err(Failure(format!("{} on {}: {error}", step.name, system.name)));
+                    return Err(Failure(format!("{} on {}: {error}", phase.name, system.name)));
                 }
             }
         }
         fs::remove_dir_all(&top_dir).map_err(fail)?;
-        // What is left to be written shall not disturb who comes next.
+        // Pending write-back must not disturb the next run.
         system.sync().map_err(fail)
     }
 
-    /// One phase, by all threads.
-    fn step(
+    /// Runs one phase on all threads.
+    fn phase(
         &self,
-        step: &Step,
+        phase: &Phase,
         system: &System,
         top: &Path,
         made: &mut [u64],
     ) -> std::io::Result<Sample> {
-        let mut places = Vec::new();
+        let mut workers = Vec::new();
         for thread in 0..self.threads {
-            let (mount, dir) = match self.chain.spread {
-                Spread::Directories => (0, top.join(thread.to_string())),
-                Spread::Mounts => (thread % system.dirs.len(), top.join(thread.to_string())),
-                Spread::OneDirectory => (thread % system.dirs.len(), top.to_path_buf()),
+            let (mount, dir) = match self.group.placement {
+                Placement::Directories => (0, top.join(thread.to_string())),
+                Placement::Mounts => (thread % system.dirs.len(), top.join(thread.to_string())),
+                Placement::OneDirectory => (thread % system.dirs.len(), top.to_path_buf()),
             };
             let below = system.below.as_ref().map(|below| below.join(&dir));
-            places.push(Place::new(&system.dirs[mount].join(&dir), below, thread)?);
+            workers.push(Worker::new(&system.dirs[mount].join(&dir), below, thread)?);
         }
         // passthrough_hp keeps a descriptor for each file.
         let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;
         let most = files / self.threads as u64;
-        let before = system.spent()?;
+        let before = system.cpu()?;
         let done = thread::scope(|scope| {
-            let threads: Vec<_> = places
+            let threads: Vec<_> = workers
                 .iter_mut()
                 .zip(made)
-                .map(|(place, made)| scope.spawn(|| step.run(place, made, most, self.time)))
+                .map(|(worker, made)| scope.spawn(|| phase.run(worker, made, most, self.time)))
                 .collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("it does not panic"))
                 .collect::<std::io::Result<Vec<_>>>()
         })?;
-        let served = system.spent()?.since(&before);
+        let served = system.cpu()?.since(&before);
         let count: u64 = done.iter().map(|done| done.count).sum();
         let each = 1.0 / count.max(1) as f64;
-        let asked = done.iter().fold(served, |sum, done| sum.plus(&done.spent));
+        let asked = done.iter().fold(served, |sum, done| sum.plus(&done.cpu));
         Ok(Sample {
             rate: done.iter().map(|done| done.count as f64 / done.took.as_secs_f64()).sum(),
-            processor: asked.processor.as_secs_f64() * 1e6 * each,
+            cpu_time: asked.cpu_time.as_secs_f64() * 1e6 * each,
             switches: asked.switches as f64 * each,
         })
     }

@@ -1,5 +1,5 @@
-//! What proves more than anybody waits for at a landing: more seeds, every power cut, every mistake
-//! that is made on purpose, and real clusters and volumes for minutes instead of seconds.
+//! The nightly run: tests that are too slow for the gate. It covers more seeds, every power cut,
+//! every mutant, and real clusters for minutes instead of seconds.
 
 use crate::ci::timetable::Timetable;
 use crate::tools::{Failure, root, succeed};
@@ -7,32 +7,31 @@ use clap::Args;
 use std::env;
 use std::process::Command;
 
-/// How many times as much the random tests of the core try.
+/// Multiplier for the number of cases in the core's randomised tests.
 const TRIALS: &str = "20";
 
-/// How long.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// For how long each of the chores goes on that have no end of their own.
+    /// Duration of each open-ended task.
     #[arg(long, default_value_t = 10)]
     minutes: u32,
-    /// Where the seeds of this night begin: another number gives others.
+    /// First seed. Another value tests other cases.
     #[arg(long, default_value_t = 0)]
     seed: u64,
 }
 
-/// Runs one chore after the other. One that fails keeps none from being run.
+/// Runs the tasks in sequence. A failure does not stop the remaining ones.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Options { minutes, seed } = options;
     let own = env::current_exe().map_err(|error| Failure(format!("xtask: {error}")))?;
     let times = Timetable::default();
     let mut failed = Vec::new();
-    for chore in chores(*minutes, *seed) {
+    for task in tasks(*minutes, *seed) {
         let mut command = Command::new(&own);
-        command.current_dir(root()).args(chore.split(' '));
+        command.current_dir(root()).args(task.split(' '));
         command.env("OUTRIDER_TRIALS", TRIALS).env("PROPTEST_RNG_SEED", seed.to_string());
-        if times.time(&chore, || succeed(&chore, &mut command)).is_err() {
-            failed.push(chore);
+        if times.time(&task, || succeed(&task, &mut command)).is_err() {
+            failed.push(task);
         }
     }
     times.print();
@@ -42,9 +41,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// The command lines, behind `cargo xtask`.
-fn chores(minutes: u32, seed: u64) -> Vec<String> {
-    /// The fuzzer's targets, which go on one after the other.
+/// The arguments of `cargo xtask` for each task.
+fn tasks(minutes: u32, seed: u64) -> Vec<String> {
+    /// Number of fuzz targets, which run in sequence.
     const TARGETS: u32 = 7;
     let seconds = minutes * 60 / TARGETS;
     vec![
@@ -58,5 +57,6 @@ fn chores(minutes: u32, seed: u64) -> Vec<String> {
         format!("torture --minutes {minutes} --seed {seed} --qemu"),
         format!("upgrade --seed {seed}"),
         format!("soak --minutes {minutes} --seed {seed}"),
+        format!("scripts --minutes {minutes} --seed {seed}"),
     ]
 }

@@ -1,104 +1,105 @@
-//! What goes wrong with a cluster while it is used: voters are killed, stopped for a while, and cut
-//! off from their mounts; and now and then a mount is stopped.
+//! Fault injection: servers are killed, paused and partitioned from their clients, and occasionally
+//! a mount is paused.
 //!
-//! * One fault at a time, and the next only when the one before is over and all voters run: what is
-//!   promised is that some voter can lead soon.
-//! * Half of the time it is the voter that leads.
-//! * What is drawn follows from the seed. When it happens doesn't.
+//! * There is one fault at a time. The next comes only after all servers are running again, so some
+//!   server can always become the leader soon.
+//! * Half of the faults are aimed at the leader, and the others at a random server.
+//! * The seed determines the choices, but not their timing.
 
 use super::Server;
+use super::launcher::Endpoint;
 use super::mount::Mount;
-use super::starter::Seat;
-use super::wire::{Weather, Wire};
+use super::proxy::{LinkState, Proxy};
 use crate::guest;
 use crate::tools::Failure;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// Longest time for which a voter is stopped or cut off, in milliseconds.
-const AWAY_MS_MAX: u64 = 4000;
-/// All voters have run for so long when something goes wrong.
-const CALM: Duration = Duration::from_secs(2);
+/// Longest pause or partition, in milliseconds.
+const FAULT_MS_MAX: u64 = 4000;
+/// All servers must have run for this long before the next fault.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
-/// How often something goes wrong, and what.
+/// The mean interval, total duration and seed of the faults.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) every: Duration,
-    pub(crate) how_long: Duration,
+    pub(crate) duration: Duration,
     pub(crate) seed: u64,
 }
 
-/// A voter.
+/// The server that a fault is aimed at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Victim {
     Server(usize),
-    /// The one beside this mount.
+    /// The embedded server of this mount.
     Mount(usize),
 }
 
-/// What is to be ended.
+/// A fault that has to be undone.
 #[derive(Debug)]
-enum Away {
-    /// A guest that is stopped, with its monitor.
-    Guest(Seat),
-    /// A process that is stopped.
+enum ActiveFault {
+    /// A guest that is paused through its monitor.
+    Guest(Endpoint),
+    /// A process that is paused by SIGSTOP.
     Process(u32),
-    /// This wire is cut.
-    Cut(usize),
+    /// A partition at the proxy with this index.
+    Partition(usize),
 }
 
-/// What goes wrong.
+/// The fault injector.
 pub(super) struct Faults {
     plan: Plan,
     /// One for each server.
-    pub(super) wires: Vec<Wire>,
+    pub(super) proxies: Vec<Proxy>,
     end: Option<Instant>,
     next: Instant,
-    /// Not all voters ran at this time.
-    troubled: Instant,
-    away: Option<(Away, Instant)>,
+    /// The last time at which a fault was active or a server was down.
+    last_disturbed: Instant,
+    active: Option<(ActiveFault, Instant)>,
     draws: u64,
     kills: u32,
-    stops: u32,
-    cuts: u32,
+    pauses: u32,
+    partitions: u32,
     mounts: u32,
 }
 
 impl Faults {
-    pub(super) fn new(plan: Plan, wires: Vec<Wire>) -> Faults {
+    pub(super) fn new(plan: Plan, proxies: Vec<Proxy>) -> Faults {
         let now = Instant::now();
         Faults {
             plan,
-            wires,
+            proxies,
             end: None,
             next: now,
-            troubled: now,
-            away: None,
+            last_disturbed: now,
+            active: None,
             draws: plan.seed,
             kills: 0,
-            stops: 0,
-            cuts: 0,
+            pauses: 0,
+            partitions: 0,
             mounts: 0,
         }
     }
 
-    /// Goes on, now that the cluster is used: something may happen at any time.
+    /// Ends or injects a fault if one is due. Called regularly while the workload runs.
     pub(super) fn tick(&mut self, servers: &mut [Server], mounts: &[Mount], guests: bool) {
         let now = Instant::now();
-        let end = *self.end.get_or_insert_with(|| now + self.plan.how_long);
-        if self.away.as_ref().is_some_and(|(_, until)| *until <= now) {
+        let end = *self.end.get_or_insert_with(|| now + self.plan.duration);
+        if self.active.as_ref().is_some_and(|(_, until)| *until <= now) {
             self.heal();
         }
         let voters = voters(servers, mounts);
-        let running = voters.len() == servers.len() + mounts.iter().filter(|m| m.votes).count();
-        if !running || self.away.is_some() {
-            self.troubled = now;
+        let running =
+            voters.len() == servers.len() + mounts.iter().filter(|m| m.has_server).count();
+        if !running || self.active.is_some() {
+            self.last_disturbed = now;
         }
-        if now < self.next || now >= end || now < self.troubled + CALM {
+        if now < self.next || now >= end || now < self.last_disturbed + QUIET_PERIOD {
             return;
         }
-        let leader = voters.iter().max_by_key(|(_, _, heard)| *heard);
+        let leader = voters.iter().max_by_key(|(_, _, listening)| *listening);
         let drawn = match leader {
             Some(leader) if self.draw(2) == 0 => Some(leader),
             Some(_) | None => {
@@ -108,40 +109,42 @@ impl Faults {
         };
         let Some((victim, pid, _)) = drawn.copied() else { return };
         let kind = self.draw(11);
-        let length = Duration::from_millis(200 + self.draw(AWAY_MS_MAX - 200));
+        let length = Duration::from_millis(200 + self.draw(FAULT_MS_MAX - 200));
         let part = u32::try_from(50 + self.draw(100)).unwrap_or(100);
         self.next = now + self.plan.every * part / 100;
         match (kind, victim) {
             (0..4, _) => self.kill(victim, pid, servers),
-            (4..6, Victim::Server(index)) if index < self.wires.len() => {
-                let weather = if kind == 4 { Weather::Silent } else { Weather::Broken };
-                self.wires[index].turn(weather);
-                eprintln!("xtask: {victim} is cut off for {length:?}: {weather:?}");
-                self.away = Some((Away::Cut(index), now + length));
-                self.cuts += 1;
+            (4..6, Victim::Server(index)) if index < self.proxies.len() => {
+                let state = if kind == 4 { LinkState::Stalled } else { LinkState::Reset };
+                self.proxies[index].set_state(state);
+                eprintln!("xtask: partitioning {victim} for {length:?}: {state:?}");
+                self.active = Some((ActiveFault::Partition(index), now + length));
+                self.partitions += 1;
             }
             (10, _) => {
                 let at = self.draw(mounts.len() as u64) as usize;
                 let Some(pid) = mounts.get(at).and_then(Mount::pid) else { return };
-                eprintln!("xtask: mount {at} is stopped for {length:?}");
+                eprintln!("xtask: pausing mount {at} for {length:?}");
                 signal(pid, Signal::STOP);
-                self.away = Some((Away::Process(pid), now + length));
+                self.active = Some((ActiveFault::Process(pid), now + length));
                 self.mounts += 1;
             }
             _ => {
-                let away = match victim {
-                    Victim::Server(index) if guests => Away::Guest(servers[index].seat.clone()),
-                    Victim::Server(_) | Victim::Mount(_) => Away::Process(pid),
+                let active = match victim {
+                    Victim::Server(index) if guests => {
+                        ActiveFault::Guest(servers[index].endpoint.clone())
+                    }
+                    Victim::Server(_) | Victim::Mount(_) => ActiveFault::Process(pid),
                 };
-                eprintln!("xtask: {victim} is stopped for {length:?}");
-                self.stops += u32::from(stop(&away, true).is_ok());
-                self.away = Some((away, now + length));
+                eprintln!("xtask: pausing {victim} for {length:?}");
+                self.pauses += u32::from(set_paused(&active, true).is_ok());
+                self.active = Some((active, now + length));
             }
         }
     }
 
     fn kill(&mut self, victim: Victim, pid: u32, servers: &mut [Server]) {
-        eprintln!("xtask: {victim} is killed");
+        eprintln!("xtask: killing {victim}");
         self.kills += 1;
         match victim {
             Victim::Server(index) => {
@@ -153,12 +156,14 @@ impl Faults {
         }
     }
 
-    /// Ends what goes wrong.
+    /// Ends the active fault.
     pub(super) fn heal(&mut self) {
-        match self.away.take() {
-            Some((Away::Cut(index), _)) => self.wires[index].turn(Weather::Fair),
-            // It may have been killed meanwhile, by its witness.
-            Some((away, _)) => drop(stop(&away, false)),
+        match self.active.take() {
+            Some((ActiveFault::Partition(index), _)) => {
+                self.proxies[index].set_state(LinkState::Up);
+            }
+            // Its watchdog may have killed the process meanwhile.
+            Some((active, _)) => drop(set_paused(&active, false)),
             None => {}
         }
     }
@@ -184,16 +189,17 @@ impl fmt::Display for Victim {
 
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Faults { kills, stops, cuts, mounts, .. } = self;
+        let Faults { kills, pauses, partitions, mounts, .. } = self;
         write!(
             f,
-            "voters were killed {kills} times, stopped {stops} times, cut off {cuts} times; mounts \
-             were stopped {mounts} times"
+            "servers were killed {kills} times, paused {pauses} times, partitioned {partitions} \
+             times; mounts were paused {mounts} times"
         )
     }
 }
 
-/// Voters that run, with the process that they are, and when they said last that they listen.
+/// The running servers, each with its process id and
+/// [`Process::listening`](super::Process::listening).
 fn voters(servers: &[Server], mounts: &[Mount]) -> Vec<(Victim, u32, u64)> {
     let servers = servers.iter().enumerate().filter_map(|(index, server)| {
         let process = server.process.as_ref()?;
@@ -207,22 +213,22 @@ fn voters(servers: &[Server], mounts: &[Mount]) -> Vec<(Victim, u32, u64)> {
 
 fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // Fails only when it has ended already.
+        // Fails only if the process has already exited.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Stops something, or lets it go on.
-fn stop(away: &Away, stops: bool) -> Result<(), Failure> {
-    match away {
-        Away::Guest(seat) => {
-            let command = if stops { "stop" } else { "cont" };
-            guest::control(&seat.control, &[command]).map_err(Failure)
+/// Pauses or resumes a guest or process.
+fn set_paused(active: &ActiveFault, pauses: bool) -> Result<(), Failure> {
+    match active {
+        ActiveFault::Guest(endpoint) => {
+            let command = if pauses { "stop" } else { "cont" };
+            guest::control(&endpoint.control, &[command]).map_err(Failure)
         }
-        Away::Process(pid) => {
-            signal(*pid, if stops { Signal::STOP } else { Signal::CONT });
+        ActiveFault::Process(pid) => {
+            signal(*pid, if pauses { Signal::STOP } else { Signal::CONT });
             Ok(())
         }
-        Away::Cut(_) => Ok(()),
+        ActiveFault::Partition(_) => Ok(()),
     }
 }

@@ -1,24 +1,24 @@
-//! What somebody is told who has started a cluster to try it out: where it is, and what to type.
+//! Usage hints for an interactive cluster: its mount points, and commands to try.
 //!
-//! * What is to be typed works as it stands, in any directory.
+//! The commands work as printed, in any directory.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// What there is to be tried out.
+/// The facts that the hints refer to.
 pub(crate) struct Guide<'a> {
-    /// Where the volume is mounted.
+    /// The mount points.
     pub(crate) dirs: Vec<&'a Path>,
     pub(crate) outrider: &'a Path,
     pub(crate) volume: &'a Path,
-    /// The volume is still there afterwards.
+    /// The volume is kept afterwards.
     pub(crate) stays: bool,
-    /// A server's process id, if another one follows when it dies.
+    /// The process id of a server, if another server can take over from it.
     pub(crate) expendable: Option<u32>,
 }
 
 impl Guide<'_> {
-    /// In lines.
+    /// The text to print.
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         for dir in &self.dirs {
@@ -30,9 +30,9 @@ impl Guide<'_> {
         }
         let volume = self.volume.display();
         text.push_str(&match self.stays {
-            true => format!("Ctrl-C here ends it all; the volume stays in {volume}"),
+            true => format!("Ctrl-C stops the cluster; the volume stays in {volume}"),
             false => {
-                "Ctrl-C here ends it all, and removes the volume; --volume FILE keeps one".into()
+                "Ctrl-C stops the cluster and removes the volume; --volume FILE keeps one".into()
             }
         });
         text.push_str("\nPress it again if that takes too long");
@@ -54,7 +54,7 @@ impl Guide<'_> {
     }
 }
 
-/// As a shell takes it for one word.
+/// Quotes a path as one shell word.
 fn quoted(path: &Path) -> String {
     let path = path.display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,:@%".contains(c);
@@ -69,7 +69,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn what_is_to_be_typed_works() {
+    fn suggested_commands_run() {
         let scratch = Scratch::new("guide").expect("a directory");
         let dir = scratch.0.join("it's here");
         std::fs::create_dir(&dir).expect("another");
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_mount_there_is_the_volume() {
+    fn hints_without_a_mount_name_the_volume() {
         let (outrider, volume) = (Path::new("/bin/outrider"), Path::new("/a volume"));
         let guide = Guide { dirs: Vec::new(), outrider, volume, stays: true, expendable: None };
         assert!(guide.text().contains("\n  /bin/outrider status '/a volume'\n"));

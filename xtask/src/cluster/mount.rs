@@ -1,32 +1,32 @@
-//! A mount of a cluster: the process that serves it, and its directory.
+//! One mount of a cluster: its process and its mount point.
 //!
-//! * However it goes, the directory is no mount point afterwards.
+//! After [`Mount::end`] the directory is not a mount point, even if the process has failed.
 
-use super::process::{Farewell, LOOK, Process, until};
+use super::process::{Process, StopMethod};
 use crate::tools::{FUSERMOUNT, Failure, mounted_below};
+use crate::wait::until;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Time for a mount to become usable.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Time for the users of a mount to go away.
-const BUSY: Duration = Duration::from_secs(5);
-/// Time for an unmount, and for what a mount does after it.
-const LEAVE: Duration = Duration::from_secs(30);
+/// Timeout for a mount to become usable.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a busy mount to become unused.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the unmount, and for the process to exit after it.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A mount.
 pub(crate) struct Mount {
     pub(crate) dir: PathBuf,
-    /// It is a voter too.
-    pub(crate) votes: bool,
+    /// The mount embeds a server.
+    pub(crate) has_server: bool,
     process: Option<Process>,
 }
 
 impl Mount {
-    /// Mounts the volume at this directory, which is made, with these mount options.
+    /// Creates `dir` and mounts the volume there with these mount options.
     pub(crate) fn start(
         name: &str,
         outrider: &Path,
@@ -41,19 +41,19 @@ impl Mount {
             command.args(["-o", options]);
         }
         command.arg(volume).arg(&dir);
-        let process = Process::start(name, &command, Farewell::Signal)?;
-        let votes = options.is_some_and(|options| options.contains("quorum_slot_nr="));
-        Ok(Mount { dir, votes, process: Some(process) })
+        let process = Process::start(name, &command, StopMethod::Signal)?;
+        let has_server = options.is_some_and(|options| options.contains("quorum_slot_nr="));
+        Ok(Mount { dir, has_server, process: Some(process) })
     }
 
-    /// Its process.
+    /// The process id.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
     }
 
-    /// The process of its server, if it has one.
+    /// The process id of the embedded server, if there is one.
     pub(crate) fn server(&self) -> Option<u32> {
-        let pid = self.pid().filter(|_| self.votes)?;
+        let pid = self.pid().filter(|_| self.has_server)?;
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
         let children = tasks
             .filter_map(Result::ok)
@@ -67,76 +67,68 @@ impl Mount {
         })
     }
 
-    /// When its server said last that it listens.
+    /// [`Process::listening`] for the embedded server.
     pub(crate) fn listening(&self) -> u64 {
         self.process.as_ref().map_or(0, Process::listening)
     }
 
-    /// Waits until it can be used, or `interrupted`.
+    /// Waits until the mount is usable, or until `interrupted`.
     pub(crate) fn wait(&mut self, interrupted: impl Fn() -> bool) -> Result<(), Failure> {
         let Mount { dir, process, .. } = self;
         let process = process.as_mut().expect("it was started");
-        let outcome = until(PATIENCE, || {
+        let outcome = until(TIMEOUT, || {
             if mounted_below(dir) {
                 return Some(Ok(()));
             }
             if let Some(status) = process.ended() {
-                return Some(Err(Failure(format!("{} ended: {status}", process.name()))));
+                return Some(Err(Failure(format!("{} exited: {status}", process.name()))));
             }
             interrupted().then(|| Err(Failure::new("interrupted")))
         });
         outcome.unwrap_or_else(|| {
-            Err(Failure(format!("{} was not there after {PATIENCE:?}", process.name())))
+            Err(Failure(format!("{} was not mounted after {TIMEOUT:?}", process.name())))
         })
     }
 
-    /// How its process ended, if it has, told once.
+    /// The name and status of the process if it has exited. Returned only once.
     pub(crate) fn lost(&mut self) -> Option<(String, ExitStatus)> {
         let status = self.process.as_mut()?.ended()?;
         let process = self.process.take()?;
         Some((process.name().to_owned(), status))
     }
 
-    /// Unmounts. `false` when it had to be forced.
+    /// Unmounts. Returns `false` if that had to be forced.
     pub(crate) fn end(self) -> bool {
         self.end_unless(&|| false)
     }
 
-    /// The same, and by force as soon as somebody hurries.
-    pub(crate) fn end_unless(mut self, hurries: &dyn Fn() -> bool) -> bool {
-        let mut in_order = true;
-        let deadline = Instant::now() + BUSY;
-        while !hurries() && mounted_below(&self.dir) {
-            if fusermount(&self.dir, "-u") {
-                break;
-            }
-            if Instant::now() >= deadline {
-                eprintln!("xtask: {} is busy, and is detached", self.dir.display());
-                in_order = false;
-                fusermount(&self.dir, "-uz");
-                break;
-            }
-            thread::sleep(LOOK * 10);
+    /// Like [`Mount::end`], but uses force as soon as `is_forced` returns true.
+    pub(crate) fn end_unless(mut self, is_forced: &dyn Fn() -> bool) -> bool {
+        let is_done = || is_forced() || !mounted_below(&self.dir) || fusermount(&self.dir, "-u");
+        let mut is_clean = until(BUSY_TIMEOUT, || is_done().then_some(())).is_some();
+        if !is_clean {
+            eprintln!("xtask: {} is busy; detaching it", self.dir.display());
+            fusermount(&self.dir, "-uz");
         }
         if let Some(process) = self.process.take() {
-            let status = process.wait_unless(LEAVE, hurries);
-            in_order &= status.is_some_and(|status| status.success());
+            let status = process.wait_unless(UNMOUNT_TIMEOUT, is_forced);
+            is_clean &= status.is_some_and(|status| status.success());
         }
         if mounted_below(&self.dir) {
             fusermount(&self.dir, "-uz");
         }
-        in_order
+        is_clean
     }
 }
 
-/// Runs fusermount3, for a bounded time.
+/// Runs fusermount3 with a timeout.
 fn fusermount(dir: &Path, option: &str) -> bool {
     let mut command = Command::new(FUSERMOUNT.program);
     command.arg(option).arg(dir).stdin(Stdio::null()).stderr(Stdio::null());
     let Ok(mut child) = command.spawn() else { return false };
-    let status = until(LEAVE, || child.try_wait().ok().flatten());
+    let status = until(UNMOUNT_TIMEOUT, || child.try_wait().ok().flatten());
     if status.is_none() {
-        // Fails only when it has ended already.
+        // Fails only if the process has already exited.
         let _ = child.kill();
         let _ = child.wait();
     }

@@ -1,12 +1,13 @@
-//! One process of a cluster: started, shown, and ended.
+//! One supervised process of a cluster.
 //!
-//! * What it prints is shown line by line, with its name in front, until it has closed its output.
-//! * It has a process group of its own, so that Ctrl-C reaches only who then ends it in order.
-//! * It is told to end when the thread that started it ends, whatever ends that.
-//! * It is ended by its handle, asked first, killed when it has not ended in time.
+//! * Its output is printed line by line, prefixed with its name.
+//! * It has its own process group, so Ctrl-C reaches only xtask, which then shuts it down cleanly.
+//! * It gets SIGTERM when the thread that started it exits, for whatever reason.
+//! * It is stopped through its handle: first by request, and by SIGKILL after a timeout.
 
 use crate::tools::{Failure, find};
 use crate::trace::{DUMP_PREFIX, show_dump};
+use crate::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -16,68 +17,66 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// How often something that can't be waited for is looked at.
-pub(crate) const LOOK: Duration = Duration::from_millis(20);
-/// What a guest and a program say when they listen.
+/// The log message of a server that has begun to listen.
 const LISTENING: &str = "listens at";
-/// Counts who said that, and when, in the order of saying.
-static SAID: AtomicU64 = AtomicU64::new(0);
-/// Time for the last lines of a process that has ended.
-const LAST_LINES: Duration = Duration::from_secs(2);
+/// Counts those messages over all processes, which orders them.
+static LISTEN_COUNT: AtomicU64 = AtomicU64::new(0);
+/// Timeout for the remaining output of a process that has exited.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a process is asked to end.
-pub(crate) enum Farewell {
-    /// With SIGTERM.
+/// The way to request a clean shutdown.
+pub(crate) enum StopMethod {
+    /// Send SIGTERM.
     Signal,
-    /// With this byte on its standard input.
+    /// Write this byte to the standard input.
     Byte(u8),
 }
 
-/// A process that was started.
+/// A child process.
 pub(crate) struct Process {
     name: String,
     child: Child,
     stdin: Option<ChildStdin>,
-    farewell: Farewell,
+    stop_method: StopMethod,
     readers: Vec<JoinHandle<()>>,
-    /// When it said last that it listens, by that count; 0 if it never did.
+    /// The value of `LISTEN_COUNT` at its latest [`LISTENING`] message, or 0 if it has logged none.
     listening: Arc<AtomicU64>,
     /// The decoder of a guest's trace stream.
     pub(crate) decoder: Option<Box<Process>>,
 }
 
 impl Process {
-    /// Starts it.
+    /// Starts the process.
     pub(crate) fn start(
         name: &str,
         command: &Command,
-        farewell: Farewell,
+        stop_method: StopMethod,
     ) -> Result<Process, Failure> {
-        let fail = |error| Failure(format!("{name} can't be started: {error}"));
-        let mut command = bound_to_us(command);
+        let fail = |error| Failure(format!("cannot start {name}: {error}"));
+        let mut command = with_parent_death_signal(command);
         command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.stdin(match farewell {
-            Farewell::Signal => Stdio::null(),
-            Farewell::Byte(_) => Stdio::piped(),
+        command.stdin(match stop_method {
+            StopMethod::Signal => Stdio::null(),
+            StopMethod::Byte(_) => Stdio::piped(),
         });
         let mut child = command.spawn().map_err(fail)?;
         let stdin = child.stdin.take();
         let listening = Arc::new(AtomicU64::new(0));
         let mut readers = Vec::new();
-        let shower = || Shower { name: name.into(), listening: listening.clone() };
+        let printer = || LogPrinter { name: name.into(), listening: listening.clone() };
         if let Some(stdout) = child.stdout.take() {
-            let shower = shower();
-            readers.push(thread::spawn(move || shower.show_all(stdout)));
+            let printer = printer();
+            readers.push(thread::spawn(move || printer.show_all(stdout)));
         }
         if let Some(stderr) = child.stderr.take() {
-            let shower = shower();
-            readers.push(thread::spawn(move || shower.show_all(stderr)));
+            let printer = printer();
+            readers.push(thread::spawn(move || printer.show_all(stderr)));
         }
         let name = name.to_owned();
-        Ok(Process { name, child, stdin, farewell, readers, listening, decoder: None })
+        Ok(Process { name, child, stdin, stop_method, readers, listening, decoder: None })
     }
 
-    /// What it is called.
+    /// The name that prefixes its output.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
@@ -87,80 +86,81 @@ impl Process {
         self.child.id()
     }
 
-    /// Whether it ever said that it is listening.
+    /// Whether it has ever logged that it listens.
     pub(crate) fn is_listening(&self) -> bool {
         self.listening() > 0
     }
 
-    /// When it said so last, compared with others: the largest number is the latest.
+    /// The position of its latest such message among those of all processes, or 0. The process with
+    /// the largest value is the latest leader.
     pub(crate) fn listening(&self) -> u64 {
         self.listening.load(Ordering::Relaxed)
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if it has exited.
     pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
-        // An error would mean that it is not ours.
+        // An error would mean that it is not a child of this process.
         self.child.try_wait().ok().flatten()
     }
 
-    /// Asks it to end, and kills it when it has not ended in time. How it ended.
-    pub(crate) fn end(self, patience: Duration) -> Option<ExitStatus> {
-        self.end_unless(patience, &|| false)
+    /// Requests a shutdown, kills the process after the timeout, and returns its status.
+    pub(crate) fn end(self, timeout: Duration) -> Option<ExitStatus> {
+        self.end_unless(timeout, &|| false)
     }
 
-    /// The same, and kills it as soon as somebody hurries.
+    /// Like [`Process::end`], but kills it as soon as `is_forced` returns true.
     pub(crate) fn end_unless(
         mut self,
-        patience: Duration,
-        hurries: &dyn Fn() -> bool,
+        timeout: Duration,
+        is_forced: &dyn Fn() -> bool,
     ) -> Option<ExitStatus> {
         if self.ended().is_none() {
-            self.ask();
+            self.request_stop();
         }
-        self.wait_unless(patience, hurries)
+        self.wait_unless(timeout, is_forced)
     }
 
-    /// Waits until it ends, and kills it when it has not ended in time.
-    pub(crate) fn wait_or_kill(self, patience: Duration) -> Option<ExitStatus> {
-        self.wait_unless(patience, &|| false)
+    /// Waits for the process to exit, and kills it after the timeout.
+    pub(crate) fn wait_or_kill(self, timeout: Duration) -> Option<ExitStatus> {
+        self.wait_unless(timeout, &|| false)
     }
 
-    /// The same, and kills it as soon as somebody hurries.
+    /// Like [`Process::wait_or_kill`], but kills it as soon as `is_forced` returns true.
     pub(crate) fn wait_unless(
         mut self,
-        patience: Duration,
-        hurries: &dyn Fn() -> bool,
+        timeout: Duration,
+        is_forced: &dyn Fn() -> bool,
     ) -> Option<ExitStatus> {
         let began = Instant::now();
-        let status = until(patience, || {
+        let status = until(timeout, || {
             let status = self.ended();
-            (status.is_some() || hurries()).then_some(status)
+            (status.is_some() || is_forced()).then_some(status)
         });
         let status = status.flatten();
         if status.is_none() {
             let waited = began.elapsed().as_secs();
-            eprintln!("xtask: {} has not ended after {waited} s, and is killed", self.name);
+            eprintln!("xtask: {} has not exited after {waited} s; killing it", self.name);
             self.kill();
         }
         let status = status.or_else(|| self.child.wait().ok());
-        until(LAST_LINES, || self.readers.iter().all(JoinHandle::is_finished).then_some(()));
-        // It ends when it has read the rest of the stream.
-        self.decoder.take().and_then(|decoder| decoder.wait_or_kill(LAST_LINES));
+        until(OUTPUT_TIMEOUT, || self.readers.iter().all(JoinHandle::is_finished).then_some(()));
+        // The decoder exits when it has read the rest of the stream.
+        self.decoder.take().and_then(|decoder| decoder.wait_or_kill(OUTPUT_TIMEOUT));
         status
     }
 
-    /// Asks it to end.
-    pub(crate) fn ask(&mut self) {
-        // Who can't be asked has ended, or is killed in the end.
-        match self.farewell {
-            Farewell::Signal => {
+    /// Requests a clean shutdown.
+    pub(crate) fn request_stop(&mut self) {
+        // If the request fails, the process has exited or is killed later.
+        match self.stop_method {
+            StopMethod::Signal => {
                 if let Ok(raw) = i32::try_from(self.pid())
                     && let Some(pid) = Pid::from_raw(raw)
                 {
                     let _ = kill_process(pid, Signal::TERM);
                 }
             }
-            Farewell::Byte(byte) => {
+            StopMethod::Byte(byte) => {
                 if let Some(stdin) = &mut self.stdin {
                     let _ = stdin.write_all(&[byte]);
                 }
@@ -168,16 +168,16 @@ impl Process {
         }
     }
 
-    /// Kills it, even when it is stopped.
+    /// Sends SIGKILL, which also ends a paused process.
     pub(crate) fn kill(&mut self) {
-        // Fails only when it has ended already.
+        // Fails only if the process has already exited.
         let _ = self.child.kill();
     }
 
-    /// Whether it is stopped, by a signal or a debugger.
+    /// Whether it is paused by a signal or a debugger.
     pub(crate) fn is_stopped(&self) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
-        // The state follows the name, which may hold anything.
+        // The state follows the name, which may contain any character.
         let state = stat.ok().and_then(|stat| {
             let (_, rest) = stat.rsplit_once(')')?;
             rest.trim_start().chars().next()
@@ -186,9 +186,9 @@ impl Process {
     }
 }
 
-/// The command, under util-linux's setpriv where that is: the process gets SIGTERM when the thread
-/// that started it is gone. The process itself is still the command's.
-fn bound_to_us(command: &Command) -> Command {
+/// Wraps the command in util-linux's setpriv, if installed, so that the process gets SIGTERM when
+/// the starting thread exits. setpriv executes the command, so the process id stays the same.
+fn with_parent_death_signal(command: &Command) -> Command {
     let Some(setpriv) = find("setpriv") else {
         let mut same = Command::new(command.get_program());
         same.args(command.get_args());
@@ -199,20 +199,21 @@ fn bound_to_us(command: &Command) -> Command {
     bound
 }
 
-/// Shows what a process prints.
-struct Shower {
+/// Prints the output of a process.
+struct LogPrinter {
     name: String,
     listening: Arc<AtomicU64>,
 }
 
-impl Shower {
+impl LogPrinter {
     fn show_all(self, from: impl Read) {
-        let Shower { name, listening } = self;
+        let LogPrinter { name, listening } = self;
         let show = |line: &str| {
             if line.contains(LISTENING) {
-                listening.store(SAID.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+                listening
+                    .store(LISTEN_COUNT.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
             }
-            // Whoever read it has gone; the process shall go on.
+            // If standard output is closed, keep reading so that the process does not block.
             let _ = writeln!(std::io::stdout(), "{name}: {line}");
         };
         // Not through `show`: an old line in a dump does not mean that the server listens.
@@ -241,46 +242,33 @@ impl Shower {
     }
 }
 
-/// Looks for something until it is there, or time is up.
-pub(crate) fn until<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + patience;
-    loop {
-        if let Some(found) = look() {
-            return Some(found);
-        }
-        if Instant::now() >= deadline {
-            return None;
-        }
-        thread::sleep(LOOK);
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Farewell, Process, until};
+    use super::{Process, StopMethod};
+    use crate::wait::until;
     use std::process::Command;
     use std::time::{Duration, Instant};
 
-    fn shell(script: &str, farewell: Farewell) -> Process {
+    fn shell(script: &str, stop_method: StopMethod) -> Process {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        Process::start("test", &command, farewell).unwrap()
+        Process::start("test", &command, stop_method).unwrap()
     }
 
     #[test]
-    fn it_ends_when_asked_or_is_killed() {
+    fn process_exits_on_request_or_is_killed() {
         const SOON: Duration = Duration::from_secs(20);
-        let asked = shell("read line; exit 7", Farewell::Byte(b'\n'));
+        let asked = shell("read line; exit 7", StopMethod::Byte(b'\n'));
         assert_eq!(asked.end(SOON).unwrap().code(), Some(7));
-        let mut deaf =
-            shell("trap '' TERM; echo it listens at once; sleep 60 & wait", Farewell::Signal);
-        until(SOON, || deaf.is_listening().then_some(())).unwrap();
-        assert!(deaf.ended().is_none());
-        assert_eq!(deaf.end(Duration::from_millis(50)).unwrap().code(), None);
-        let deaf = shell("trap '' TERM; sleep 60 & wait", Farewell::Signal);
+        let mut stubborn =
+            shell("trap '' TERM; echo it listens at once; sleep 60 & wait", StopMethod::Signal);
+        until(SOON, || stubborn.is_listening().then_some(())).unwrap();
+        assert!(stubborn.ended().is_none());
+        assert_eq!(stubborn.end(Duration::from_millis(50)).unwrap().code(), None);
+        let stubborn = shell("trap '' TERM; sleep 60 & wait", StopMethod::Signal);
         let began = Instant::now();
-        let hurries = || began.elapsed() > Duration::from_millis(50);
-        assert_eq!(deaf.end_unless(SOON, &hurries).unwrap().code(), None);
+        let is_forced = || began.elapsed() > Duration::from_millis(50);
+        assert_eq!(stubborn.end_unless(SOON, &is_forced).unwrap().code(), None);
         assert!(began.elapsed() < SOON);
     }
 }

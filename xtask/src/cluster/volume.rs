@@ -1,4 +1,4 @@
-//! The volume of a cluster: found or made, and what its super block says.
+//! A cluster's volume: creation, configuration from the super block, and slot locks for guests.
 
 use crate::tools::{Failure, free_ports, output, succeed};
 use nix::errno::Errno;
@@ -11,10 +11,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What a guest's process holds as long as these are open in it.
-pub(crate) struct Held {
+/// The locks of a guest's process, held for as long as it has these files open.
+pub(crate) struct SlotLock {
     pub(crate) files: [File; 2],
-    /// Whoever uses the slot anywhere would hold the same.
+    /// Any user of the slot, on any host, would need the same lock.
     pub(crate) everywhere: bool,
 }
 
@@ -22,12 +22,12 @@ pub(crate) struct Held {
 pub(crate) struct Volume {
     pub(crate) path: PathBuf,
     fsid: String,
-    /// Where the voters of slots 0, 1, ... listen.
+    /// The addresses of slots 0, 1, ...
     pub(crate) voters: Vec<SocketAddr>,
 }
 
 impl Volume {
-    /// Looks at the volume, after making it if there is none, and finds these many voters.
+    /// Creates the volume if it is missing, and reads the addresses of its first `slots` slots.
     pub(crate) fn prepare(
         outrider: &Path,
         path: &Path,
@@ -41,7 +41,7 @@ impl Volume {
         let mut print = Command::new(outrider);
         print.args(["print", "--json"]).arg(&path).arg("super");
         let text = output("outrider print", &mut print)?;
-        let wrong = || Failure::new("outrider print does not say what is expected of it");
+        let wrong = || Failure::new("unexpected output from outrider print");
         let json: serde_json::Value = serde_json::from_str(&text).map_err(|_| wrong())?;
         let fsid = json["super"]["fsid"].as_str().ok_or_else(wrong)?.to_owned();
         let voter = |slot: u8| {
@@ -49,8 +49,8 @@ impl Volume {
             let at = at.and_then(|at| at.parse::<SocketAddr>().ok());
             at.filter(|at| is_here(at.ip())).ok_or_else(|| {
                 Failure(format!(
-                    "{} has no voter with an address of this machine in slot {slot}; ask for fewer \
-                     --slots, or make it with outrider mkfs -Q {slot},ADDR,PORT",
+                    "{} has no local address in quorum slot {slot}; use fewer --slots, or create \
+                     it with outrider mkfs -Q {slot},ADDR,PORT",
                     path.display()
                 ))
             })
@@ -59,22 +59,21 @@ impl Volume {
         Ok(Volume { path, fsid, voters })
     }
 
-    /// Whether it can be read and written directly, as every user of it on this machine then does.
+    /// Whether the volume supports direct I/O. If so, every user on this machine uses it.
     pub(crate) fn is_direct(&self) -> bool {
         let mut options = OpenOptions::new();
         options.read(true).write(true).custom_flags(OFlags::DIRECT.bits().cast_signed());
         options.open(&self.path).is_ok()
     }
 
-    /// Takes hold of a slot of the volume for a guest on this machine, and of the volume, so that
-    /// nobody makes another one of it. Whoever has the files open holds them: they are passed on to
-    /// the guest's process, and so held until that has ended, with all its transfers, even if this
-    /// process is killed before.
-    pub(crate) fn hold(&self, slot: u8) -> Result<Held, Failure> {
+    /// Locks a slot for a guest on this machine, and locks the volume against mkfs. The guest's
+    /// process inherits the files, so the locks last until it has exited with all its I/O, even if
+    /// xtask is killed first.
+    pub(crate) fn lock_slot(&self, slot: u8) -> Result<SlotLock, Failure> {
         let volume = File::options().read(true).write(true).open(&self.path);
         let volume = volume.map_err(|error| fail(&self.path, &error))?;
         flock(&volume, FlockOperation::NonBlockingLockShared).map_err(|_| {
-            Failure(format!("{} is in use; stop what uses it first", self.path.display()))
+            Failure(format!("{} is in use; stop its users first", self.path.display()))
         })?;
         let dir = Path::new("/run/lock");
         let dir = if dir.is_dir() { dir.to_path_buf() } else { std::env::temp_dir() };
@@ -84,19 +83,19 @@ impl Volume {
         let file = file.map_err(|error| fail(&path, &error))?;
         let in_use = || {
             Failure(format!(
-                "slot {slot} of {} is in use on this machine; stop that first",
+                "slot {slot} of {} is in use on this machine; stop that server first",
                 self.path.display()
             ))
         };
         flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| in_use())?;
         let everywhere = self.lock_in_file(&volume, slot).ok_or_else(in_use)?;
-        Ok(Held { files: [volume, file], everywhere })
+        Ok(SlotLock { files: [volume, file], everywhere })
     }
 
-    /// Locks the slot in the volume's file as `outrider server` does: whether that proves that
-    /// nobody has the slot anywhere. None: somebody has it.
+    /// Locks the slot in the volume's file, as `outrider server` does. Returns whether the lock
+    /// proves that no host uses the slot, or `None` if the slot is in use.
     fn lock_in_file(&self, volume: &File, slot: u8) -> Option<bool> {
-        // Those of ext, XFS, Btrfs and F2FS, and what is in memory or laid over these.
+        // The magic numbers of ext, XFS, Btrfs, F2FS, tmpfs and overlayfs.
         const LOCAL: [u32; 6] =
             [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994, 0x794c_7630];
         let local = fstatfs(volume).ok().and_then(|found| u32::try_from(found.f_type).ok());
@@ -118,12 +117,12 @@ impl Volume {
     }
 }
 
-/// Whether this machine has the address: only then can something listen there.
+/// Whether the address is local, so that a server can listen on it.
 fn is_here(addr: IpAddr) -> bool {
     TcpListener::bind((addr, 0)).is_ok()
 }
 
-/// Makes it, with more options of mkfs.
+/// Creates a volume. `more` has further options for mkfs.
 pub(crate) fn make(
     outrider: &Path,
     path: &Path,

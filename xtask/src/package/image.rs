@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! * The unit and the script run what the package holds.
+//! * The unit runs the packaged script, and the script boots the packaged image.
 
 use super::{VERSION, clear, failed, licences, read, run_quietly, verify, write};
 use crate::tools::{Failure, root};
@@ -13,27 +13,27 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const UNIT: &str = "outrider-image@.service";
-/// Where the script is, and the image beside it.
+/// The installed paths.
 const SCRIPT: &str = "/usr/lib/outrider/run-image";
 const IMAGE: &str = "/usr/lib/outrider/outrider-image";
 const DECODER: &str = "/usr/bin/outrider-trace";
 
-/// Builds the image, and makes the package; answers where that is.
+/// Builds the image and its package, and returns the package's path.
 pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
-    let built = image::build()?;
+    let image_path = image::build()?;
     let whole = dir.join("image");
     clear(&whole)?;
     let packaging = root().join("packaging");
     let unit = read(&packaging.join(UNIT))?;
     let script = read(&packaging.join("run-image"))?;
     if !unit.contains(SCRIPT) || !script.contains(IMAGE) {
-        return Err(Failure(format!("{UNIT} doesn't run {SCRIPT}, or that doesn't boot {IMAGE}")));
+        return Err(Failure(format!("{UNIT} must run {SCRIPT}, which must boot {IMAGE}")));
     }
     let at = |path: &str| whole.join(path.trim_start_matches('/'));
     write(&at(IMAGE), [], 0o644)?;
     // The symbol table stays: it holds the format strings of the trace.
     let mut strip = Command::new("strip");
-    run_quietly("strip", strip.arg("--strip-debug").arg("-o").arg(at(IMAGE)).arg(built))?;
+    run_quietly("strip", strip.arg("--strip-debug").arg("-o").arg(at(IMAGE)).arg(image_path))?;
     run_quietly("chmod", Command::new("chmod").arg("644").arg(at(IMAGE)))?;
     write(&at(DECODER), [], 0o755)?;
     let decoder = trace::build_decoder(dev)?;
@@ -43,7 +43,7 @@ pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
     write(&at("usr/share/doc/outrider-image/copyright.outrider-trace"), licences, 0o644)?;
     write(&at(SCRIPT), &script, 0o755)?;
     write(&at("usr/lib/systemd/system").join(UNIT), &unit, 0o644)?;
-    // systemd looks whether what a unit runs is there.
+    // systemd checks that the programs of a unit exist.
     verify(&dir.join("units"), UNIT, &unit.replace(SCRIPT, &at(SCRIPT).display().to_string()))?;
     let licences = licences::of(image::PACKAGE)?;
     write(&at("usr/share/doc/outrider-image/copyright"), licences, 0o644)?;

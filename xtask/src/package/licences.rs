@@ -1,4 +1,4 @@
-//! The licences of the libraries that the program holds: whoever passes it on passes them on too.
+//! The licence texts of the linked libraries, which must be distributed with the program.
 
 use super::{VERSION, failed, read};
 use crate::tools::{Failure, cargo, output, root};
@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// How the names of files with licences begin.
+/// Prefixes of the names of licence files.
 const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "UNLICENSE"];
 
-/// The licences of what is built from this package of the workspace.
+/// The licences for a package of the main workspace.
 pub(super) fn of(package: &str) -> Result<String, Failure> {
     of_in(&root().join("Cargo.toml"), package)
 }
 
-/// The same for a package of the workspace with this manifest.
+/// The licences for a package of the workspace with this manifest.
 pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> {
     let own = ["LICENSE-MIT", "LICENSE-APACHE"].map(|name| read(&root().join(name)));
     let [mit, apache] = own;
@@ -28,14 +28,15 @@ pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> 
     ))
 }
 
-/// The texts, each once, with the libraries it is of.
+/// Each distinct licence text, headed by the libraries that use it.
 fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let manifests = manifests(workspace)?;
     for library in libraries(workspace, package)? {
         let manifest = manifests.get(&library);
         let dir = manifest.and_then(|(path, _)| Path::new(path).parent());
-        let dir = dir.ok_or_else(|| Failure(format!("cargo doesn't say where {library} is")))?;
+        let dir =
+            dir.ok_or_else(|| Failure(format!("cargo metadata has no path for {library}")))?;
         let mut has_licence = false;
         for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
             let path = entry.map_err(|error| failed(dir, error))?.path();
@@ -61,14 +62,14 @@ fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
     Ok(texts.iter().map(show).collect::<Vec<_>>().join("\n"))
 }
 
-/// The libraries of others that the program is linked with, as `name version`.
+/// The third-party libraries that the package links, as `name version`.
 fn libraries(workspace: &Path, package: &str) -> Result<BTreeSet<String>, Failure> {
     let mut tree = cargo();
     tree.args(["tree", "--package", package, "--edges", "normal,no-proc-macro"]);
     tree.args(["--prefix", "none", "--no-dedupe", "--format", "{p}"]);
     tree.arg("--manifest-path").arg(workspace);
     let tree = output("cargo tree", &mut tree)?;
-    // Those of the workspace stand there with their paths.
+    // Workspace members are listed with their paths.
     let others = tree.lines().filter(|line| !line.contains('/'));
     Ok(others.map(|line| line.trim().replacen(" v", " ", 1)).collect())
 }
@@ -76,12 +77,12 @@ fn libraries(workspace: &Path, package: &str) -> Result<BTreeSet<String>, Failur
 /// The manifest path and the declared licence of each package.
 fn manifests(workspace: &Path) -> Result<BTreeMap<String, (String, String)>, Failure> {
     let mut metadata = cargo();
-    // Others' platforms have libraries that nobody here has fetched.
+    // The dependencies for other platforms have not been downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     metadata.args(["metadata", "--format-version", "1", "--filter-platform", &platform]);
     metadata.arg("--manifest-path").arg(workspace);
     let metadata = output("cargo metadata", &mut metadata)?;
-    let wrong = || Failure::new("cargo metadata does not say what is expected of it");
+    let wrong = || Failure::new("unexpected output from cargo metadata");
     let metadata: Value = serde_json::from_str(&metadata).map_err(|_| wrong())?;
     let packages = metadata["packages"].as_array().ok_or_else(wrong)?;
     let word = |package: &Value, key: &str| package[key].as_str().unwrap_or_default().to_owned();

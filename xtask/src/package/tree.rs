@@ -1,6 +1,4 @@
-//! What lies where on a host.
-//!
-//! What this module deliberately doesn't know: how it gets there.
+//! The tree of installed files, which all package formats share.
 
 use super::{failed, licences, read, run_quietly, write};
 use crate::tools::{Failure, output, root};
@@ -10,13 +8,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The program on the host.
+/// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
-/// The unit of servers.
+/// The servers' systemd unit.
 pub(super) const UNIT: &str = "outrider-server@.service";
 
-/// What the program is called by mount(8), umount(8), mkfs(8), fsck(8) and fstab; and the command
-/// whose page tells of it.
+/// The names by which mount(8), umount(8), mkfs(8), fsck(8) and fstab call the program, each with
+/// the command whose manual page describes it.
 const NAMES: [(&str, &str); 8] = [
     ("mkfs.outrider", "mkfs"),
     ("fsck.outrider", "check"),
@@ -28,11 +26,11 @@ const NAMES: [(&str, &str); 8] = [
     ("umount.fuseblk.outrider", "umount"),
 ];
 
-/// Where each shell looks for completions.
+/// The completion file of each shell.
 const COMPLETIONS: [(&str, &str); 4] = [
     ("bash", "usr/share/bash-completion/completions/outrider"),
     ("fish", "usr/share/fish/vendor_completions.d/outrider.fish"),
-    // Debian's zsh, and that of others.
+    // Debian's zsh, and that of other distributions.
     ("zsh", "usr/share/zsh/vendor-completions/_outrider"),
     ("zsh", "usr/share/zsh/site-functions/_outrider"),
 ];
@@ -46,12 +44,12 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Lays it out anew at this place, with this program.
-    pub(super) fn lay(at: &Path, program: &Path) -> Result<Tree, Failure> {
+    /// Stages the tree with this program at `at`, replacing any previous one.
+    pub(super) fn stage(at: &Path, program: &Path) -> Result<Tree, Failure> {
         clear(at)?;
         let tree = Tree { root: at.to_owned() };
         tree.put("usr/bin/outrider", [])?;
-        // Who needs the symbols has them where it was built.
+        // The symbols remain in the build directory.
         let mut strip = Command::new("strip");
         run_quietly("strip", strip.arg("-o").arg(tree.program()).arg(program))?;
         chmod(&tree.program(), "755")?;
@@ -61,11 +59,11 @@ impl Tree {
             tree.link(&format!("{MANUALS}/man8/{name}.8.gz"), &page)?;
         }
         for (shell, path) in COMPLETIONS {
-            let mut ask = Command::new(program);
-            tree.put(path, output("outrider", ask.args(["completions", shell]))?)?;
+            let mut command = Command::new(program);
+            tree.put(path, output("outrider", command.args(["completions", shell]))?)?;
         }
         tree.put(&format!("usr/lib/systemd/system/{UNIT}"), unit()?)?;
-        let rule = read(&root().join("hosted/src/commands/probe/outrider.rules"))?;
+        let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
         tree.put("usr/lib/udev/rules.d/61-outrider.rules", rule.replace("PROGRAM", PROGRAM))?;
         tree.put_manuals(program)?;
         tree.put_documents()?;
@@ -76,7 +74,7 @@ impl Tree {
         let pages = self.root.join(MANUALS).join("man1");
         fs::create_dir_all(&pages).map_err(|error| failed(&pages, error))?;
         run_quietly("outrider man", Command::new(program).arg("man").arg(&pages))?;
-        // Without names and times: what is packed again is the same.
+        // Omit names and timestamps, so that the package is reproducible.
         run_quietly(
             "gzip",
             Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&pages),
@@ -103,14 +101,14 @@ impl Tree {
         self.root.join("usr/bin/outrider")
     }
 
-    /// Another one like it.
+    /// Copies the tree with hard links.
     pub(super) fn copy_to(&self, at: &Path) -> Result<(), Failure> {
         clear(at)?;
         let mut copy = Command::new("cp");
         run_quietly("cp", copy.args(["--archive", "--link"]).arg(&self.root).arg(at))
     }
 
-    /// How much room it takes.
+    /// The installed size, in KiB.
     pub(super) fn kib(&self) -> Result<u64, Failure> {
         let sizes = self.files()?.into_iter().map(|path| {
             let path = self.root.join(path);
@@ -119,11 +117,11 @@ impl Tree {
         Ok(sizes.sum::<Result<u64, Failure>>()?.div_ceil(1024))
     }
 
-    /// All that is no directory, by its path from the root, in order.
+    /// The sorted relative paths of all entries other than directories.
     pub(super) fn files(&self) -> Result<Vec<String>, Failure> {
         let (mut files, mut dirs) = (Vec::new(), vec![self.root.clone()]);
         while let Some(dir) = dirs.pop() {
-            let mut look = || -> io::Result<()> {
+            let mut scan = || -> io::Result<()> {
                 for entry in fs::read_dir(&dir)? {
                     let entry = entry?;
                     match entry.file_type()?.is_dir() {
@@ -133,7 +131,7 @@ impl Tree {
                 }
                 Ok(())
             };
-            look().map_err(|error| failed(&dir, error))?;
+            scan().map_err(|error| failed(&dir, error))?;
         }
         files.sort();
         let path = |path: PathBuf| {
@@ -143,13 +141,13 @@ impl Tree {
         Ok(files.into_iter().map(path).collect())
     }
 
-    /// Fails unless it holds what this text lists, a path in each line, and besides only documents
-    /// and the pages of commands; and unless every link leads to something.
+    /// Checks that the tree has exactly the paths in `contents`, apart from documents and the
+    /// manual pages of commands, and that no symlink dangles.
     pub(super) fn compare(&self, contents: &str) -> Result<(), Failure> {
         let pages = format!("{MANUALS}/man1");
         let files = self.files()?;
         if let Some(file) = files.iter().find(|path| !self.root.join(path).exists()) {
-            return Err(Failure(format!("{file} leads nowhere")));
+            return Err(Failure(format!("{file} is a dangling symlink")));
         }
         let listed: Vec<&str> = contents.lines().collect();
         let others = |path: &&str| !path.starts_with(&pages) && !path.starts_with(DOCUMENTS);
@@ -174,7 +172,7 @@ impl Tree {
     }
 }
 
-/// The unit of servers, which runs the [program](PROGRAM).
+/// The servers' unit, which runs the [program](PROGRAM).
 pub(super) fn unit() -> Result<String, Failure> {
     let unit = read(&root().join("packaging").join(UNIT))?;
     match unit.contains(PROGRAM) {

@@ -1,4 +1,4 @@
-//! Every decoder with bytes nobody meant: targets are the tests in `tests/tests/simulated/fuzz.rs`.
+//! Fuzzing of every decoder. The targets are the tests in `tests/tests/simulated/fuzz.rs`.
 
 use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
@@ -7,33 +7,33 @@ use clap::Args;
 const TARGETS: [&str; 7] =
     ["blocks", "frames_and_greetings", "items", "locks", "messages", "records", "volumes"];
 
-/// Which targets, and for how long.
+/// The targets and their duration.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Only this target: blocks, `frames_and_greetings`, items, locks, messages, records, volumes.
     target: Option<String>,
-    /// For how long each target goes on.
+    /// Duration of each target.
     #[arg(long, default_value_t = 60)]
     pub(crate) seconds: u64,
-    /// Where inputs begin: another seed gives others.
+    /// Seed for the inputs.
     #[arg(long, default_value_t = 0)]
     seed: u64,
 }
 
 impl Options {
-    /// All targets, for so long each.
+    /// All targets, for `seconds` each.
     pub(crate) fn short(seconds: u64) -> Options {
         Options { target: None, seconds, seed: 0 }
     }
 }
 
-/// Runs targets, one after the other.
+/// Runs the targets in sequence.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Options { target, seconds, seed } = options;
     if let Some(target) = target
         && !TARGETS.contains(&target.as_str())
     {
-        return Err(Failure(format!("there is no target {target}; there are {TARGETS:?}")));
+        return Err(Failure(format!("unknown target {target}; the targets are {TARGETS:?}")));
     }
     let mut command = cargo();
     command.env("FUZZ_SECONDS", seconds.to_string()).env("FUZZ_SEED", seed.to_string());

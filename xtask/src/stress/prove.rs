@@ -1,7 +1,5 @@
-//! Proofs that take longer than anybody waits for at a landing: seeds of one scenario, run for a
-//! while, and what they came to beside what the scenario wants counted in a proof.
-//!
-//! What this module deliberately doesn't know: what is simulated.
+//! Coverage runs: seeds of one scenario for a given time, with the event counts compared against
+//! the scenario's goals.
 
 use crate::stress::simulate::sim_output;
 use crate::tools::Failure;
@@ -10,32 +8,32 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-/// Seeds that are run between two looks at the clock, for each that runs at a time.
+/// Seeds that each job runs between two checks of the time.
 const BATCH: u64 = 50;
 
-/// What is to be proved, and for how long.
+/// The scenario and the duration.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The scenario.
     scenario: String,
-    /// For how long; the seeds that are under way then are still finished.
+    /// Duration of the run. The last batch of seeds is completed.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// How many seeds to run at a time.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 1)]
     jobs: u16,
-    /// The first seed: another one gives other runs.
+    /// The first seed.
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// End sooner, once everything that the scenario wants counted has been.
+    /// Stop early, once all the scenario's goals are reached.
     #[arg(long)]
     until_reached: bool,
 }
 
-/// What things were counted, and how often.
+/// Event counts by name.
 type Counts = BTreeMap<String, u64>;
 
-/// What the seeds came to.
+/// Totals over all seeds so far.
 #[derive(Debug, Default)]
 struct Tally {
     seeds: u64,
@@ -43,7 +41,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// How much there was of this.
+    /// The total for one event.
     fn count(&self, what: &str) -> u64 {
         self.sums.get(what).copied().unwrap_or_default()
     }
@@ -54,7 +52,7 @@ impl Tally {
         goals.map(|(what, _)| what.as_str()).collect()
     }
 
-    /// Adds what a run of the simulator has printed about so many seeds.
+    /// Adds the simulator's output for a batch of `seeds` seeds.
     fn add(&mut self, seeds: u64, printed: &str) {
         self.seeds += seeds;
         for (what, count) in counts(printed) {
@@ -62,16 +60,16 @@ impl Tally {
         }
     }
 
-    /// What was reached beside what is wanted, then all that was counted.
+    /// The goals with their counts, followed by all counts.
     fn report(&self, goals: &Counts) -> String {
         let missing = self.missing(goals).len();
-        let mut text = format!("wanted: {} counts, of which {missing} are missing\n", goals.len());
+        let mut text = format!("goals: {}, not reached: {missing}\n", goals.len());
         for (what, goal) in goals {
             let count = self.count(what);
             let said = if count < *goal { "missing" } else { "reached" };
             let _ = writeln!(text, "{said}  {what:<30}{count:>14} of {goal}");
         }
-        text.push_str("\nall that was counted\n");
+        text.push_str("\nall counts\n");
         for (what, count) in &self.sums {
             let _ = writeln!(text, "  {what:<30}{count:>14}");
         }
@@ -79,7 +77,7 @@ impl Tally {
     }
 }
 
-/// Indented lines that end in a number are counts of what stands before it.
+/// Parses the counts: indented lines with a name and a number.
 fn counts(text: &str) -> Counts {
     let lines = text.lines().filter_map(|line| line.strip_prefix("  "));
     let count = |line: &str| {
@@ -89,10 +87,10 @@ fn counts(text: &str) -> Counts {
     lines.filter_map(count).collect()
 }
 
-/// Runs seeds for a while, and prints what they came to. A seed that goes wrong ends it.
+/// Runs seeds for the given time and prints the totals. Stops at the first failing seed.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Options { scenario, minutes, jobs, seed, until_reached } = options;
-    let patience = Duration::try_from_secs_f64(minutes * 60.0)
+    let timeout = Duration::try_from_secs_f64(minutes * 60.0)
         .map_err(|_| Failure::new("--minutes takes a number of minutes"))?;
     let of = |options: &[String]| {
         let scenario = ["--scenario".to_owned(), scenario.clone()];
@@ -103,7 +101,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut tally = Tally::default();
     let start = Instant::now();
     while tally.seeds == 0
-        || start.elapsed() < patience && !(*until_reached && tally.missing(&goals).is_empty())
+        || start.elapsed() < timeout && !(*until_reached && tally.missing(&goals).is_empty())
     {
         let printed = of(&[
             format!("--seed={}", seed.saturating_add(tally.seeds)),
@@ -126,7 +124,7 @@ mod tests {
                            crashes 1\nfaults that happened:\n  NetDrop    3\n\n";
 
     #[test]
-    fn what_is_printed_is_summed_up_beside_what_is_wanted() {
+    fn counts_are_summed_and_compared_with_goals() {
         let mut tally = Tally::default();
         tally.add(2, PRINTED);
         tally.add(3, PRINTED);
@@ -136,7 +134,7 @@ mod tests {
         let goals: Counts = goals.map(|(what, goal)| (what.to_owned(), goal)).into();
         assert_eq!(tally.missing(&goals), ["DiskRot", "NetDrop"]);
         let report = tally.report(&goals);
-        assert!(report.starts_with("wanted: 3 counts, of which 2 are missing\n"), "{report}");
+        assert!(report.starts_with("goals: 3, not reached: 2\n"), "{report}");
         let line = |start: &str, end: &str| {
             report.lines().any(|line| line.starts_with(start) && line.ends_with(end))
         };

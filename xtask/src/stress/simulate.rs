@@ -1,16 +1,17 @@
-//! The simulator and the benchmarks: programs of the crate `outrider-tests`, built for speed.
+//! Runners for the simulator, the crash explorer and the benchmarks in `outrider-tests`, as release
+//! builds.
 
 use crate::tools::{Failure, cargo, output, succeed, target};
 use std::process::Command;
 
-/// What builds the core with switches for mistakes.
+/// The compiler flag that builds the core with its mutants.
 const MUTANTS: &str = "--cfg outrider_mutants";
 
-/// What builds one of them and runs it with these arguments.
+/// The command that builds a program and runs it with these arguments.
 fn command(program: &str, arguments: &[String]) -> Command {
     let mut command = cargo();
     if arguments.iter().any(|argument| argument.starts_with("--mutant")) {
-        // Beside the other build, so that neither makes the other anew.
+        // A separate target directory, so that the two builds do not invalidate each other.
         command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
     }
     command.args(["run", "--quiet", "--release", "--package", "outrider-tests", "--bin", program]);
@@ -18,40 +19,40 @@ fn command(program: &str, arguments: &[String]) -> Command {
     command
 }
 
-/// Runs one of them with these arguments.
+/// Builds a program and runs it with these arguments.
 fn run(program: &str, arguments: &[String]) -> Result<(), Failure> {
     succeed(program, &mut command(program, arguments))
 }
 
-/// What the simulator prints, run with these arguments.
+/// Runs the simulator and returns its output.
 pub(crate) fn sim_output(arguments: &[String]) -> Result<String, Failure> {
     output("sim", &mut command("sim", arguments))
 }
 
-/// Simulated clusters: `--help` says with what. Some mistakes are noticed by tests instead, which
-/// run first.
+/// Runs the simulator. With `--mutants`, first runs the tests that catch some of the mutants, whose
+/// names end with `_caught`.
 pub(crate) fn sim(arguments: &[String]) -> Result<(), Failure> {
     if arguments.iter().any(|argument| argument == "--mutants") {
         let mut command = cargo();
         command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
         command.args(["test", "--release", "--package", "outrider-tests"]);
-        command.args(["--test", "simulated", "--", "_noticed"]);
-        succeed("tests of mistakes", command.arg("--nocapture"))?;
+        command.args(["--test", "simulated", "--", "_caught"]);
+        succeed("mutant tests", command.arg("--nocapture"))?;
     }
     run("sim", arguments)
 }
 
-/// Power cuts at every write of small workloads: `--help` says of which.
+/// Runs the crash explorer, which cuts the power at every write of small workloads.
 pub(crate) fn crash(arguments: &[String]) -> Result<(), Failure> {
     run("crash", arguments)
 }
 
-/// Benchmarks; all of them if none is named.
+/// Runs the named benchmarks, or the default ones.
 pub(crate) fn bench(arguments: &[String]) -> Result<(), Failure> {
     run("bench", arguments)
 }
 
-/// The benchmark of the metadata engine, with these options.
+/// Runs the benchmark of the metadata engine.
 pub(crate) fn engine(arguments: &[String]) -> Result<(), Failure> {
     run("engine", arguments)
 }

@@ -1,4 +1,5 @@
-//! The program `torture` on a cluster of processes, or of guests, whose voters fail.
+//! The `torture` workload on a cluster of processes or guests, with faults injected into its
+//! servers.
 
 use crate::cluster::{self, Kind, Plan};
 use crate::guest::Machine;
@@ -11,31 +12,31 @@ const SIZE: &str = "1G";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Voters. Of processes the last is beside a mount.
+    /// Number of servers. Without --qemu, the last one is embedded in a mount.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=7))]
     voters: u8,
-    /// Mounts.
+    /// Number of mounts.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
     mounts: u16,
-    /// Voters are guests, and none is beside a mount.
+    /// Run all servers as guests.
     #[arg(long)]
     qemu: bool,
-    /// The guests' machine.
+    /// The guests' machine type.
     #[arg(long, value_enum, default_value_t = Machine::Microvm)]
     machine: Machine,
-    /// For how long.
+    /// Duration of the run.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seconds between two faults, on average.
     #[arg(long, default_value_t = 15.0)]
     every: f64,
-    /// An operation that takes longer than so many milliseconds is a failure.
+    /// Fail if an operation takes longer than this many milliseconds.
     #[arg(long, default_value_t = 10_000)]
     longest_ms: u64,
-    /// What is drawn differs from seed to seed.
+    /// Seed for the random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The tree that is copied; without this a part of Outrider's own sources.
+    /// The tree that the workload copies. The default is a part of Outrider's sources.
     #[arg(long, value_name = "DIR")]
     source: Option<PathBuf>,
     /// Build the program without optimisation.
@@ -43,25 +44,25 @@ pub(crate) struct Options {
     dev: bool,
 }
 
-/// Runs it; the status to end with.
+/// Runs the workload, and returns the exit status.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<u8, Failure> {
     let program = build_test_program("torture")?;
     let source = options.source.clone().unwrap_or_else(|| root().join("core/src"));
-    let how_long = Duration::from_secs_f64(options.minutes * 60.0);
+    let duration = Duration::from_secs_f64(options.minutes * 60.0);
     let run = format!(
         "'{}' --seconds {} --seed {} --longest-ms {} --source '{}'",
         program.display(),
-        how_long.as_secs_f64(),
+        duration.as_secs_f64(),
         options.seed,
         options.longest_ms,
         source.display()
     );
     let every = Duration::from_secs_f64(options.every);
-    let plan = Plan { every, how_long, seed: options.seed };
+    let plan = Plan { every, duration, seed: options.seed };
     let (kind, voting) = if options.qemu { (Kind::Qemu, 0) } else { (Kind::Hosted, 1) };
     let cluster = cluster::Options::for_command(run)
-        .on(options.mounts, SIZE)
-        .with(options.voters - voting, options.mounts, voting, options.machine)
-        .built(options.dev);
-    cluster::run_under(kind, tools, &cluster, Some(plan))
+        .with_mounts(options.mounts, SIZE)
+        .with_servers(options.voters - voting, options.mounts, voting, options.machine)
+        .with_dev_build(options.dev);
+    cluster::run_with_faults(kind, tools, &cluster, Some(plan))
 }

@@ -1,5 +1,5 @@
-//! A rolling upgrade: the servers and mounts of three hosts go over from one program to another,
-//! each in turn, while the other mounts are worked on; and then back.
+//! A rolling upgrade and downgrade: the servers and mounts of three hosts are replaced one at a
+//! time, while a workload runs on the other mounts.
 //!
 //! ```text
 //!   all run the old one -> each server -> each mount -> all run the new one
@@ -9,15 +9,16 @@
 //! # Invariants
 //!
 //! * While a server is replaced, every mount is in use. While a mount is replaced, the others are.
-//! * What was acknowledged stays as it was, seen through every mount, whatever runs it.
-//! * The check of either program finds nothing.
-//! * However it ends, what was mounted is unmounted, and what was started is stopped.
+//! * Every acknowledged file stays unchanged, read through any mount of either version.
+//! * `outrider check` of both versions finds the volume consistent.
+//! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
+use crate::cluster::STOP_TIMEOUT;
 use crate::cluster::mount::Mount;
-use crate::cluster::process::{Farewell, Process};
+use crate::cluster::process::{Process, StopMethod};
 use crate::cluster::volume::Volume;
-use crate::cluster::{Interrupt, STOP_PATIENCE};
 use crate::guest::Scratch;
+use crate::interrupt::Interrupt;
 use crate::tools::{
     Failure, Tools, build_program, build_test_program, cargo_build, output, root, succeed, target,
 };
@@ -28,13 +29,13 @@ use std::process::{Command, ExitStatus};
 use std::thread;
 use std::time::Duration;
 
-/// Hosts, each with a server and a mount.
+/// Number of hosts, each with a server and a mount.
 const HOSTS: u8 = 3;
-/// The work goes on for so long before something is replaced, and afterwards.
-const SETTLE: Duration = Duration::from_secs(2);
-/// Time for the work to end, and to account for itself, beyond what it was given.
-const WORK_PATIENCE: Duration = Duration::from_secs(120);
-/// The first program that volumes were made with.
+/// Time that the workload runs before a node is replaced.
+const WARM_UP: Duration = Duration::from_secs(2);
+/// Timeout for the workload to verify its files and exit, in addition to its duration.
+const WORK_TIMEOUT: Duration = Duration::from_secs(120);
+/// The oldest released commit.
 const FIRST: &str = "409f197588377ff51b8ee68018b1a789cb46ee83";
 
 #[derive(Debug, clap::Args)]
@@ -42,10 +43,10 @@ pub(crate) struct Options {
     /// The old program: a file, or a commit of this repository, which is built.
     #[arg(long, value_name = "PROGRAM|COMMIT", default_value = FIRST)]
     from: String,
-    /// How long the mounts are worked on while a server or a mount is replaced.
+    /// Duration of the workload for each replaced server or mount.
     #[arg(long, default_value_t = 10)]
     seconds: u32,
-    /// What is drawn differs from seed to seed.
+    /// Seed for the random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Build the programs without optimisation.
@@ -53,7 +54,7 @@ pub(crate) struct Options {
     dev: bool,
 }
 
-/// Upgrades a cluster, and takes it back.
+/// Upgrades a cluster, then downgrades it.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     tools.need_mounts()?;
     let old = old_program(&options.from, options.dev)?;
@@ -93,13 +94,13 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         succeed("outrider check", Command::new(program).arg("check").arg(&cluster.volume.path))?;
     }
     println!(
-        "upgrade: {} files are as they were acknowledged, in both directions",
+        "upgrade: {} acknowledged files are intact after the upgrade and the downgrade",
         cluster.seen.len()
     );
     Ok(())
 }
 
-/// The file of this name, or the program of this commit.
+/// The path of the old program: the file `from`, or a build of the commit `from`.
 fn old_program(from: &str, dev: bool) -> Result<PathBuf, Failure> {
     let file = Path::new(from);
     if file.is_file() {
@@ -112,9 +113,8 @@ fn old_program(from: &str, dev: bool) -> Result<PathBuf, Failure> {
     };
     let commit = format!("{from}^{{commit}}");
     let commit = output("git rev-parse", &mut git(&["rev-parse", "--verify", "--quiet", &commit]));
-    let commit = commit.map_err(|_| {
-        Failure(format!("{from} is neither a program nor a commit that this clone has"))
-    })?;
+    let commit = commit
+        .map_err(|_| Failure(format!("{from} is neither a program nor a commit of this clone")))?;
     let dir = target().join("upgrade").join(commit.trim());
     fs::create_dir_all(&dir).map_err(|error| failed(&dir, &error))?;
     let sources = dir.join("sources.tar");
@@ -131,14 +131,14 @@ fn old_program(from: &str, dev: bool) -> Result<PathBuf, Failure> {
     Ok(dir.join("target").join(if dev { "debug" } else { "release" }).join("outrider"))
 }
 
-/// What is replaced.
+/// The node to replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Server(u8),
     Mount(u8),
 }
 
-/// What runs, by its host.
+/// The running servers and mounts, by host.
 struct Cluster<'a> {
     options: &'a Options,
     torture: PathBuf,
@@ -148,7 +148,7 @@ struct Cluster<'a> {
     servers: BTreeMap<u8, Process>,
     mounts: BTreeMap<u8, Mount>,
     steps: u32,
-    /// Files that nobody changes any more, by their paths in a mount.
+    /// The contents of the files of finished steps, by their paths in a mount.
     seen: BTreeMap<PathBuf, Vec<u8>>,
 }
 
@@ -157,7 +157,7 @@ impl Cluster<'_> {
         let mut command = Command::new(program);
         command.args(["server", "--slot", &host.to_string()]).arg(&self.volume.path);
         let name = format!("server {host}");
-        let server = Process::start(&name, &command, Farewell::Signal)?;
+        let server = Process::start(&name, &command, StopMethod::Signal)?;
         self.servers.insert(host, server);
         Ok(())
     }
@@ -166,12 +166,12 @@ impl Cluster<'_> {
         let name = format!("mount {host}");
         let dir = self.scratch.join(format!("host{host}-{}", self.steps));
         let mut mount = Mount::start(&name, program, &self.volume.path, dir, None)?;
-        let ready = mount.wait(|| self.interrupt.came());
+        let ready = mount.wait(|| self.interrupt.is_requested());
         self.mounts.insert(host, mount);
         ready
     }
 
-    /// Replaces something under load, then looks whether all is there.
+    /// Replaces one node under load, then verifies all files.
     fn step(&mut self, what: &str, part: Part, program: &Path) -> Result<(), Failure> {
         self.steps += 1;
         eprintln!("xtask: {what}");
@@ -181,19 +181,19 @@ impl Cluster<'_> {
         let first = places.first().expect("there are other mounts");
         fs::create_dir(first).map_err(|error| failed(first, &error))?;
         let work = self.work(&places)?;
-        thread::sleep(SETTLE);
+        thread::sleep(WARM_UP);
         let replaced = self.replace(part, program);
-        let patience = match &replaced {
-            Ok(()) => Duration::from_secs(self.options.seconds.into()) + WORK_PATIENCE,
+        let timeout = match &replaced {
+            Ok(()) => Duration::from_secs(self.options.seconds.into()) + WORK_TIMEOUT,
             Err(_) => Duration::ZERO,
         };
-        let ended = work.wait_or_kill(patience);
+        let ended = work.wait_or_kill(timeout);
         replaced?;
-        if self.interrupt.came() {
+        if self.interrupt.is_requested() {
             return Err(Failure::new("interrupted"));
         }
-        in_order("the work on the mounts", ended)?;
-        self.account(&dir)
+        expect_success("the workload", ended)?;
+        self.verify(&dir)
     }
 
     fn replace(&mut self, part: Part, program: &Path) -> Result<(), Failure> {
@@ -210,18 +210,18 @@ impl Cluster<'_> {
     }
 
     fn stop_server(&mut self, host: u8) -> Result<(), Failure> {
-        let ended = self.servers.remove(&host).and_then(|server| server.end(STOP_PATIENCE));
-        in_order(&format!("server {host}"), ended)
+        let ended = self.servers.remove(&host).and_then(|server| server.end(STOP_TIMEOUT));
+        expect_success(&format!("server {host}"), ended)
     }
 
     fn unmount(&mut self, host: u8) -> Result<(), Failure> {
         match self.mounts.remove(&host).is_none_or(Mount::end) {
             true => Ok(()),
-            false => Err(Failure(format!("mount {host} did not leave in order"))),
+            false => Err(Failure(format!("mount {host} did not unmount cleanly"))),
         }
     }
 
-    /// Starts work on these directories, which are one.
+    /// Starts the workload on one directory, given by its path on each mount.
     fn work(&self, places: &[PathBuf]) -> Result<Process, Failure> {
         let mut command = Command::new("env");
         for (number, place) in places.iter().enumerate() {
@@ -231,11 +231,11 @@ impl Cluster<'_> {
         command.arg(&self.torture).arg("--source").arg(root().join("core/src"));
         command.args(["--seconds", &seconds.to_string()]);
         command.args(["--seed", &(seed + u64::from(self.steps)).to_string()]);
-        Process::start("work", &command, Farewell::Signal)
+        Process::start("work", &command, StopMethod::Signal)
     }
 
-    /// Notes what this directory holds, and that all that was noted is there, through every mount.
-    fn account(&mut self, dir: &str) -> Result<(), Failure> {
+    /// Verifies the recorded files through every mount, and records those in `dir`.
+    fn verify(&mut self, dir: &str) -> Result<(), Failure> {
         for mount in self.mounts.values() {
             let mut found = BTreeMap::new();
             read(&mount.dir, Path::new(""), &mut found)?;
@@ -243,7 +243,7 @@ impl Cluster<'_> {
                 self.seen.iter().find(|(path, text)| found.get(*path) != Some(text))
             {
                 let path = mount.dir.join(path);
-                return Err(Failure(format!("{} is not what it was", path.display())));
+                return Err(Failure(format!("{} has changed or is missing", path.display())));
             }
             found.retain(|path, _| path.starts_with(dir));
             if found.is_empty() {
@@ -254,7 +254,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Unmounts all, then stops all servers. What fails keeps nothing else from being ended.
+    /// Unmounts all mounts, then stops all servers. A failure does not stop the remaining steps.
     fn stop(&mut self) -> Result<(), Failure> {
         let mounts: Vec<u8> = self.mounts.keys().copied().collect();
         let left = mounts.into_iter().map(|host| self.unmount(host)).fold(Ok(()), Result::and);
@@ -272,11 +272,11 @@ impl Drop for Cluster<'_> {
     }
 }
 
-fn in_order(what: &str, ended: Option<ExitStatus>) -> Result<(), Failure> {
+fn expect_success(what: &str, ended: Option<ExitStatus>) -> Result<(), Failure> {
     match ended {
         Some(status) if status.success() => Ok(()),
-        Some(status) => Err(Failure(format!("{what} ended: {status}"))),
-        None => Err(Failure(format!("{what} did not end in time"))),
+        Some(status) => Err(Failure(format!("{what} exited: {status}"))),
+        None => Err(Failure(format!("{what} did not exit in time"))),
     }
 }
 

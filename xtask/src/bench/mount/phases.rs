@@ -1,9 +1,9 @@
-//! What is measured: phases, in groups that follow each other on the same files.
+//! The benchmark's phases, in groups that run in sequence on the same files.
 //!
-//! * A thread names files relative to its directory, which it has open: each operation is for one
-//!   name, and not for those above it.
+//! Each thread keeps its directory open and uses relative names, so an operation looks up one name
+//! and not a whole path.
 
-use super::spent::Spent;
+use super::cpu::CpuUsage;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{
     self, Advice, AtFlags, CWD, Dir, FallocateFlags, Mode, OFlags, XattrFlags, fadvise, fsync,
@@ -16,239 +16,248 @@ use std::time::{Duration, Instant};
 
 type Result<T> = rustix::io::Result<T>;
 
-/// Phases that follow each other.
+/// A sequence of phases on the same files.
 #[derive(Debug)]
-pub(super) struct Chain {
+pub(super) struct Group {
     pub(super) name: &'static str,
-    /// How many threads are at work: each of these is measured.
+    /// The thread counts to measure.
     pub(super) threads: &'static [usize],
-    pub(super) spread: Spread,
-    pub(super) steps: &'static [Step],
+    pub(super) placement: Placement,
+    pub(super) phases: &'static [Phase],
 }
 
-/// Where its threads work.
+/// The distribution of threads over directories and mounts.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Spread {
-    /// In a directory each, through one mount.
+pub(super) enum Placement {
+    /// One directory for each thread, all on one mount.
     Directories,
-    /// In a directory each, through a mount each where there are several.
+    /// One directory for each thread, and one mount for each if there are several.
     Mounts,
-    /// The same in one directory.
+    /// One directory for all threads, and one mount for each if there are several.
     OneDirectory,
 }
 
 /// One phase.
 #[derive(Debug)]
-pub(super) struct Step {
-    /// What is counted; nothing, if it only prepares or tidies up.
+pub(super) struct Phase {
+    /// The operation that is counted. Empty for a phase that only prepares or cleans up.
     pub(super) name: &'static str,
-    /// It begins on a file system that was mounted anew.
+    /// The file system is remounted before this phase.
     pub(super) fresh: bool,
-    extent: Extent,
-    act: fn(&mut Place, u64) -> Result<u64>,
+    pattern: Pattern,
+    act: fn(&mut Worker, u64) -> Result<u64>,
 }
 
-/// How far a thread goes.
+/// The files that a thread visits in a phase.
 #[derive(Debug, Clone, Copy)]
-enum Extent {
-    /// It makes new files, for twice the time: later phases need many.
+enum Pattern {
+    /// Creates files for twice the phase's time, because later phases need many.
     Grows,
-    /// It goes through the files that it has, again and again.
+    /// Cycles through the existing files until the time is up.
     Repeats,
-    /// It goes through them once.
+    /// Visits each file once.
     Once,
-    /// The same, and they are gone.
+    /// Visits and removes each file.
     Ends,
-    /// The first thread acts once.
+    /// Only the first thread acts, once.
     Prepares,
 }
 
-const fn step(name: &'static str, extent: Extent, act: fn(&mut Place, u64) -> Result<u64>) -> Step {
-    Step { name, fresh: false, extent, act }
+const fn phase(
+    name: &'static str,
+    pattern: Pattern,
+    act: fn(&mut Worker, u64) -> Result<u64>,
+) -> Phase {
+    Phase { name, fresh: false, pattern, act }
 }
 
 const FEW_AND_MANY: &[usize] = &[1, 4];
-const PAIRS: &[Step] = &[
-    step("create", Extent::Grows, create),
-    step("rename", Extent::Repeats, rename),
-    step("unlink", Extent::Ends, unlink),
+const PAIRS: &[Phase] = &[
+    phase("create", Pattern::Grows, create),
+    phase("rename", Pattern::Repeats, rename),
+    phase("unlink", Pattern::Ends, unlink),
 ];
-const SYNCED: Step = step("create, 4 KiB, fsync", Extent::Grows, write_durable);
-/// Transfers of one phase, in MiB.
+const SYNCED: Phase = phase("create, 4 KiB, fsync", Pattern::Grows, write_durable);
+/// Size of the large file, in MiB.
 const LARGE_MIB: u64 = 64;
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
 
-pub(super) const CHAINS: &[Chain] = &[
-    Chain {
+pub(super) const GROUPS: &[Group] = &[
+    Group {
         name: "names",
         threads: FEW_AND_MANY,
-        spread: Spread::Directories,
-        steps: &[
-            step("create", Extent::Grows, create),
-            step("stat, the first", Extent::Once, stat),
-            step("stat, warm", Extent::Repeats, stat),
-            step("missing name, the first", Extent::Once, stat_missing),
-            step("missing name, warm", Extent::Repeats, stat_missing),
-            step("open, close", Extent::Repeats, open),
-            step("chmod", Extent::Repeats, chmod),
-            step("setxattr", Extent::Repeats, setxattr),
-            step("getxattr", Extent::Repeats, getxattr),
-            step("rename", Extent::Repeats, rename),
-            step("entries listed", Extent::Repeats, list),
-            step("entries listed, stat", Extent::Repeats, list_and_stat),
-            step("unlink", Extent::Ends, unlink),
+        placement: Placement::Directories,
+        phases: &[
+            phase("create", Pattern::Grows, create),
+            phase("stat, the first", Pattern::Once, stat),
+            phase("stat, warm", Pattern::Repeats, stat),
+            phase("missing name, the first", Pattern::Once, stat_missing),
+            phase("missing name, warm", Pattern::Repeats, stat_missing),
+            phase("open, close", Pattern::Repeats, open),
+            phase("chmod", Pattern::Repeats, chmod),
+            phase("setxattr", Pattern::Repeats, setxattr),
+            phase("getxattr", Pattern::Repeats, getxattr),
+            phase("rename", Pattern::Repeats, rename),
+            phase("entries listed", Pattern::Repeats, list),
+            phase("entries listed, stat", Pattern::Repeats, list_and_stat),
+            phase("unlink", Pattern::Ends, unlink),
         ],
     },
-    Chain {
+    Group {
         name: "directories",
         threads: FEW_AND_MANY,
-        spread: Spread::Directories,
-        steps: &[step("mkdir", Extent::Grows, mkdir), step("rmdir", Extent::Ends, rmdir)],
+        placement: Placement::Directories,
+        phases: &[phase("mkdir", Pattern::Grows, mkdir), phase("rmdir", Pattern::Ends, rmdir)],
     },
-    Chain {
+    Group {
         name: "small files",
         threads: FEW_AND_MANY,
-        spread: Spread::Directories,
-        steps: &[
-            step("create, write 4 KiB, close", Extent::Grows, write_small),
-            step("open, read 4 KiB, close", Extent::Repeats, read_small),
-            step("", Extent::Once, read_small),
-            step("open, read 4 KiB, warm", Extent::Repeats, read_small),
+        placement: Placement::Directories,
+        phases: &[
+            phase("create, write 4 KiB, close", Pattern::Grows, write_small),
+            phase("open, read 4 KiB, close", Pattern::Repeats, read_small),
+            phase("", Pattern::Once, read_small),
+            phase("open, read 4 KiB, warm", Pattern::Repeats, read_small),
         ],
     },
-    Chain {
+    Group {
         name: "small files, synced",
         threads: FEW_AND_MANY,
-        spread: Spread::Directories,
-        steps: &[SYNCED, step("overwrite, fdatasync", Extent::Repeats, overwrite_durable)],
+        placement: Placement::Directories,
+        phases: &[SYNCED, phase("overwrite, fdatasync", Pattern::Repeats, overwrite_durable)],
     },
-    Chain { name: "four mounts, synced", threads: &[4], spread: Spread::Mounts, steps: &[SYNCED] },
-    Chain {
+    Group {
+        name: "four mounts, synced",
+        threads: &[4],
+        placement: Placement::Mounts,
+        phases: &[SYNCED],
+    },
+    Group {
         name: "fresh mount",
         threads: &[1],
-        spread: Spread::Directories,
-        steps: &[
-            step("", Extent::Grows, create),
-            Step { fresh: true, ..step("stat after a fresh mount", Extent::Once, stat) },
+        placement: Placement::Directories,
+        phases: &[
+            phase("", Pattern::Grows, create),
+            Phase { fresh: true, ..phase("stat after a fresh mount", Pattern::Once, stat) },
         ],
     },
-    Chain { name: "two mounts", threads: &[2], spread: Spread::Mounts, steps: PAIRS },
-    Chain {
+    Group { name: "two mounts", threads: &[2], placement: Placement::Mounts, phases: PAIRS },
+    Group {
         name: "two mounts, one directory",
         threads: &[2],
-        spread: Spread::OneDirectory,
-        steps: PAIRS,
+        placement: Placement::OneDirectory,
+        phases: PAIRS,
     },
-    Chain {
+    Group {
         name: "large file",
         threads: &[1],
-        spread: Spread::OneDirectory,
-        steps: &[
-            step("MiB written, synced", Extent::Repeats, write_large),
-            step("MiB read cold", Extent::Repeats, read_large),
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("MiB written, synced", Pattern::Repeats, write_large),
+            phase("MiB read cold", Pattern::Repeats, read_large),
         ],
     },
-    Chain {
+    Group {
         name: "large file, kept",
         threads: &[1],
-        spread: Spread::OneDirectory,
-        steps: &[
-            step("", Extent::Prepares, write_large),
-            step("", Extent::Repeats, read_kept),
-            step("MiB read warm", Extent::Repeats, read_kept),
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, write_large),
+            phase("", Pattern::Repeats, read_kept),
+            phase("MiB read warm", Pattern::Repeats, read_kept),
         ],
     },
-    Chain {
+    Group {
         name: "direct transfers",
         threads: &[32],
-        spread: Spread::OneDirectory,
-        steps: &[
-            step("", Extent::Prepares, write_large),
-            step("4 KiB read, O_DIRECT", Extent::Repeats, read_direct),
-            step("4 KiB written, O_DIRECT", Extent::Repeats, write_direct),
-            step("4 KiB to new blocks", Extent::Repeats, write_anew),
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, write_large),
+            phase("4 KiB read, O_DIRECT", Pattern::Repeats, read_direct),
+            phase("4 KiB written, O_DIRECT", Pattern::Repeats, write_direct),
+            phase("4 KiB to new blocks", Pattern::Repeats, write_new_blocks),
         ],
     },
 ];
 
-/// What one thread has done in a phase.
+/// The work of one thread in one phase.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) count: u64,
     pub(super) took: Duration,
-    pub(super) spent: Spent,
+    pub(super) cpu: CpuUsage,
 }
 
-impl Step {
-    /// Whether it is measured.
-    pub(super) fn is_told(&self) -> bool {
+impl Phase {
+    /// Whether the phase appears in the results.
+    pub(super) fn is_measured(&self) -> bool {
         !self.name.is_empty()
     }
 
-    /// What each thread does; `made` is how many files it has, of `most`.
+    /// Runs the phase on one thread. `made` counts the thread's files, and `most` is their limit.
     pub(super) fn run(
         &self,
-        place: &mut Place,
+        worker: &mut Worker,
         made: &mut u64,
         most: u64,
         time: Duration,
     ) -> io::Result<Done> {
-        let (before, begun) = (Spent::by_this_thread()?, Instant::now());
+        let (before, begun) = (CpuUsage::by_this_thread()?, Instant::now());
         let (act, mut count) = (self.act, 0);
-        match self.extent {
-            Extent::Grows => {
+        match self.pattern {
+            Pattern::Grows => {
                 while begun.elapsed() < 2 * time && *made < most {
-                    count += act(place, *made)?;
+                    count += act(worker, *made)?;
                     *made += 1;
                 }
             }
-            Extent::Repeats => {
+            Pattern::Repeats => {
                 for number in 0.. {
-                    count += act(place, number % (*made).max(1))?;
+                    count += act(worker, number % (*made).max(1))?;
                     if begun.elapsed() >= time {
                         break;
                     }
                 }
             }
-            Extent::Once | Extent::Ends => {
+            Pattern::Once | Pattern::Ends => {
                 for number in 0..*made {
-                    count += act(place, number)?;
+                    count += act(worker, number)?;
                 }
-                if let Extent::Ends = self.extent {
+                if let Pattern::Ends = self.pattern {
                     *made = 0;
                 }
             }
-            Extent::Prepares if place.thread == 0 => count += act(place, 0)?,
-            Extent::Prepares => {}
+            Pattern::Prepares if worker.thread == 0 => count += act(worker, 0)?,
+            Pattern::Prepares => {}
         }
         let took = begun.elapsed();
-        Ok(Done { count, took, spent: Spent::by_this_thread()?.since(&before) })
+        Ok(Done { count, took, cpu: CpuUsage::by_this_thread()?.since(&before) })
     }
 }
 
-/// Where a thread works.
-pub(super) struct Place {
+/// The directory and buffers of one workload thread.
+pub(super) struct Worker {
     dir: OwnedFd,
-    /// The same directory in the file system below, if it passes files on.
+    /// For a passthrough file system, the same directory in the underlying one.
     below: Option<PathBuf>,
     thread: usize,
     /// A file that stays open.
     kept: Option<OwnedFd>,
     memory: Vec<u8>,
-    drawn: u64,
+    random: u64,
 }
 
-impl Place {
-    /// In this directory, which is made if there is none.
-    pub(super) fn new(dir: &Path, below: Option<PathBuf>, thread: usize) -> io::Result<Place> {
+impl Worker {
+    /// A worker in `dir`, which is created if necessary.
+    pub(super) fn new(dir: &Path, below: Option<PathBuf>, thread: usize) -> io::Result<Worker> {
         match fs::mkdirat(CWD, dir, Mode::from_raw_mode(0o755)) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
         let dir = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let memory = vec![b'x'; MIB + PAGE];
-        Ok(Place { dir, below, thread, kept: None, memory, drawn: thread as u64 })
+        Ok(Worker { dir, below, thread, kept: None, memory, random: thread as u64 })
     }
 
     fn name(&self, number: u64) -> String {
@@ -266,7 +275,7 @@ impl Place {
     }
 }
 
-/// Memory for direct transfers.
+/// A page-aligned buffer for direct I/O.
 fn aligned(memory: &mut [u8]) -> &mut [u8] {
     let at = memory.as_ptr().align_offset(PAGE);
     &mut memory[at..at + MIB]
@@ -275,99 +284,99 @@ fn aligned(memory: &mut [u8]) -> &mut [u8] {
 const NEW: OFlags = OFlags::CREATE.union(OFlags::EXCL).union(OFlags::WRONLY);
 const LARGE: &str = "large";
 
-fn create(place: &mut Place, number: u64) -> Result<u64> {
-    place.open(&place.name(number), NEW).map(|_| 1)
+fn create(worker: &mut Worker, number: u64) -> Result<u64> {
+    worker.open(&worker.name(number), NEW).map(|_| 1)
 }
 
-fn stat(place: &mut Place, number: u64) -> Result<u64> {
-    statat(&place.dir, place.name(number), AtFlags::SYMLINK_NOFOLLOW).map(|_| 1)
+fn stat(worker: &mut Worker, number: u64) -> Result<u64> {
+    statat(&worker.dir, worker.name(number), AtFlags::SYMLINK_NOFOLLOW).map(|_| 1)
 }
 
-fn stat_missing(place: &mut Place, number: u64) -> Result<u64> {
+fn stat_missing(worker: &mut Worker, number: u64) -> Result<u64> {
     let name = format!("missing-{number}");
-    match statat(&place.dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+    match statat(&worker.dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => Ok(1),
         Ok(_) => Err(Errno::EXIST),
         Err(error) => Err(error),
     }
 }
 
-fn open(place: &mut Place, number: u64) -> Result<u64> {
-    place.open(&place.name(number), OFlags::RDONLY).map(|_| 1)
+fn open(worker: &mut Worker, number: u64) -> Result<u64> {
+    worker.open(&worker.name(number), OFlags::RDONLY).map(|_| 1)
 }
 
-fn chmod(place: &mut Place, number: u64) -> Result<u64> {
+fn chmod(worker: &mut Worker, number: u64) -> Result<u64> {
     let mode = Mode::from_raw_mode(0o600);
-    fs::chmodat(&place.dir, place.name(number), mode, AtFlags::empty()).map(|()| 1)
+    fs::chmodat(&worker.dir, worker.name(number), mode, AtFlags::empty()).map(|()| 1)
 }
 
-fn setxattr(place: &mut Place, number: u64) -> Result<u64> {
-    fs::setxattr(place.path(number), "user.colour", b"blue", XattrFlags::empty()).map(|()| 1)
+fn setxattr(worker: &mut Worker, number: u64) -> Result<u64> {
+    fs::setxattr(worker.path(number), "user.colour", b"blue", XattrFlags::empty()).map(|()| 1)
 }
 
-fn getxattr(place: &mut Place, number: u64) -> Result<u64> {
-    match fs::getxattr(place.path(number), "user.colour", &mut [0; 64][..]) {
-        // Not all have it where fewer were set than there are files.
+fn getxattr(worker: &mut Worker, number: u64) -> Result<u64> {
+    match fs::getxattr(worker.path(number), "user.colour", &mut [0; 64][..]) {
+        // The previous phase may not have reached every file.
         Ok(_) | Err(Errno::NODATA) => Ok(1),
         Err(error) => Err(error),
     }
 }
 
-/// There and back.
-fn rename(place: &mut Place, number: u64) -> Result<u64> {
-    let (name, other) = (place.name(number), format!("{}-renamed", place.thread));
-    fs::renameat(&place.dir, &name, &place.dir, &other)?;
-    fs::renameat(&place.dir, &other, &place.dir, &name)?;
+/// Renames a file and renames it back.
+fn rename(worker: &mut Worker, number: u64) -> Result<u64> {
+    let (name, other) = (worker.name(number), format!("{}-renamed", worker.thread));
+    fs::renameat(&worker.dir, &name, &worker.dir, &other)?;
+    fs::renameat(&worker.dir, &other, &worker.dir, &name)?;
     Ok(2)
 }
 
-fn list(place: &mut Place, _: u64) -> Result<u64> {
-    let entries = Dir::read_from(&place.dir)?;
+fn list(worker: &mut Worker, _: u64) -> Result<u64> {
+    let entries = Dir::read_from(&worker.dir)?;
     entries.into_iter().try_fold(0, |count, entry| entry.map(|_| count + 1))
 }
 
-fn list_and_stat(place: &mut Place, _: u64) -> Result<u64> {
+fn list_and_stat(worker: &mut Worker, _: u64) -> Result<u64> {
     let mut count = 0;
-    for entry in Dir::read_from(&place.dir)? {
-        statat(&place.dir, entry?.file_name(), AtFlags::SYMLINK_NOFOLLOW)?;
+    for entry in Dir::read_from(&worker.dir)? {
+        statat(&worker.dir, entry?.file_name(), AtFlags::SYMLINK_NOFOLLOW)?;
         count += 1;
     }
     Ok(count)
 }
 
-fn unlink(place: &mut Place, number: u64) -> Result<u64> {
-    fs::unlinkat(&place.dir, place.name(number), AtFlags::empty()).map(|()| 1)
+fn unlink(worker: &mut Worker, number: u64) -> Result<u64> {
+    fs::unlinkat(&worker.dir, worker.name(number), AtFlags::empty()).map(|()| 1)
 }
 
-fn mkdir(place: &mut Place, number: u64) -> Result<u64> {
-    fs::mkdirat(&place.dir, place.name(number), Mode::from_raw_mode(0o755)).map(|()| 1)
+fn mkdir(worker: &mut Worker, number: u64) -> Result<u64> {
+    fs::mkdirat(&worker.dir, worker.name(number), Mode::from_raw_mode(0o755)).map(|()| 1)
 }
 
-fn rmdir(place: &mut Place, number: u64) -> Result<u64> {
-    fs::unlinkat(&place.dir, place.name(number), AtFlags::REMOVEDIR).map(|()| 1)
+fn rmdir(worker: &mut Worker, number: u64) -> Result<u64> {
+    fs::unlinkat(&worker.dir, worker.name(number), AtFlags::REMOVEDIR).map(|()| 1)
 }
 
-fn write_small(place: &mut Place, number: u64) -> Result<u64> {
-    let file = place.open(&place.name(number), NEW)?;
-    pwrite(file, &place.memory[..PAGE], 0).map(|_| 1)
+fn write_small(worker: &mut Worker, number: u64) -> Result<u64> {
+    let file = worker.open(&worker.name(number), NEW)?;
+    pwrite(file, &worker.memory[..PAGE], 0).map(|_| 1)
 }
 
-fn write_durable(place: &mut Place, number: u64) -> Result<u64> {
-    let file = place.open(&place.name(number), NEW)?;
-    pwrite(&file, &place.memory[..PAGE], 0)?;
+fn write_durable(worker: &mut Worker, number: u64) -> Result<u64> {
+    let file = worker.open(&worker.name(number), NEW)?;
+    pwrite(&file, &worker.memory[..PAGE], 0)?;
     fsync(file).map(|()| 1)
 }
 
-fn overwrite_durable(place: &mut Place, _: u64) -> Result<u64> {
-    if place.kept.is_none() {
-        place.kept = Some(place.open(&place.name(0), OFlags::WRONLY)?);
+fn overwrite_durable(worker: &mut Worker, _: u64) -> Result<u64> {
+    if worker.kept.is_none() {
+        worker.kept = Some(worker.open(&worker.name(0), OFlags::WRONLY)?);
     }
-    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
-    pwrite(file, &place.memory[..PAGE], 0)?;
+    let file = worker.kept.as_ref().ok_or(Errno::BADF)?;
+    pwrite(file, &worker.memory[..PAGE], 0)?;
     fs::fdatasync(file).map(|()| 1)
 }
 
-/// How long the disk below all file systems takes to write a block and flush it, in a new file.
+/// The time that the underlying disk takes to write and flush one block of a new file.
 pub(super) fn bare_sync(path: &Path, time: Duration) -> io::Result<Duration> {
     let file = openat(CWD, path, NEW | OFlags::DIRECT, Mode::from_raw_mode(0o600))?;
     let (mut memory, begun, mut count) = (vec![0; MIB + PAGE], Instant::now(), 0);
@@ -379,73 +388,78 @@ pub(super) fn bare_sync(path: &Path, time: Duration) -> io::Result<Duration> {
     Ok(begun.elapsed() / count)
 }
 
-fn read_small(place: &mut Place, number: u64) -> Result<u64> {
-    let file = place.open(&place.name(number), OFlags::RDONLY)?;
-    pread(file, &mut place.memory[..PAGE], 0).map(|_| 1)
+fn read_small(worker: &mut Worker, number: u64) -> Result<u64> {
+    let file = worker.open(&worker.name(number), OFlags::RDONLY)?;
+    pread(file, &mut worker.memory[..PAGE], 0).map(|_| 1)
 }
 
-fn write_large(place: &mut Place, _: u64) -> Result<u64> {
-    let file = place.open(LARGE, OFlags::CREATE | OFlags::WRONLY)?;
+fn write_large(worker: &mut Worker, _: u64) -> Result<u64> {
+    let file = worker.open(LARGE, OFlags::CREATE | OFlags::WRONLY)?;
     for number in 0..LARGE_MIB {
-        pwrite(&file, aligned(&mut place.memory), number * MIB as u64)?;
+        pwrite(&file, aligned(&mut worker.memory), number * MIB as u64)?;
     }
     fsync(file)?;
     Ok(LARGE_MIB)
 }
 
-fn read_large(place: &mut Place, _: u64) -> Result<u64> {
-    let file = place.open(LARGE, OFlags::RDONLY)?;
-    forget(&file)?;
-    if let Some(below) = &place.below {
-        forget(openat(CWD, below.join(LARGE), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?;
+fn read_large(worker: &mut Worker, _: u64) -> Result<u64> {
+    let file = worker.open(LARGE, OFlags::RDONLY)?;
+    drop_pages(&file)?;
+    if let Some(below) = &worker.below {
+        drop_pages(openat(
+            CWD,
+            below.join(LARGE),
+            OFlags::RDONLY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?)?;
     }
-    read_whole(place, &file)
+    read_whole(worker, &file)
 }
 
-fn read_kept(place: &mut Place, _: u64) -> Result<u64> {
-    let file = place.open(LARGE, OFlags::RDONLY)?;
-    read_whole(place, &file)
+fn read_kept(worker: &mut Worker, _: u64) -> Result<u64> {
+    let file = worker.open(LARGE, OFlags::RDONLY)?;
+    read_whole(worker, &file)
 }
 
-fn read_whole(place: &mut Place, file: &OwnedFd) -> Result<u64> {
+fn read_whole(worker: &mut Worker, file: &OwnedFd) -> Result<u64> {
     for number in 0..LARGE_MIB {
-        pread(file, aligned(&mut place.memory), number * MIB as u64)?;
+        pread(file, aligned(&mut worker.memory), number * MIB as u64)?;
     }
     Ok(LARGE_MIB)
 }
 
-/// Has the kernel drop a file's pages.
-fn forget(file: impl AsFd) -> Result<()> {
+/// Drops a file's pages from the page cache.
+fn drop_pages(file: impl AsFd) -> Result<()> {
     fadvise(file, 0, None, Advice::DontNeed)
 }
 
-fn read_direct(place: &mut Place, _: u64) -> Result<u64> {
-    let at = prepare_direct(place)?;
-    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
-    pread(file, &mut aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
+fn read_direct(worker: &mut Worker, _: u64) -> Result<u64> {
+    let at = prepare_direct(worker)?;
+    let file = worker.kept.as_ref().ok_or(Errno::BADF)?;
+    pread(file, &mut aligned(&mut worker.memory)[..PAGE], at).map(|_| 1)
 }
 
-fn write_direct(place: &mut Place, _: u64) -> Result<u64> {
-    let at = prepare_direct(place)?;
-    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
-    pwrite(file, &aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
+fn write_direct(worker: &mut Worker, _: u64) -> Result<u64> {
+    let at = prepare_direct(worker)?;
+    let file = worker.kept.as_ref().ok_or(Errno::BADF)?;
+    pwrite(file, &aligned(&mut worker.memory)[..PAGE], at).map(|_| 1)
 }
 
-/// What a write costs that doesn't go to the place of what it replaces.
-fn write_anew(place: &mut Place, _: u64) -> Result<u64> {
-    let at = prepare_direct(place)?;
-    let file = place.kept.as_ref().ok_or(Errno::BADF)?;
+/// A write to newly allocated blocks instead of in place.
+fn write_new_blocks(worker: &mut Worker, _: u64) -> Result<u64> {
+    let at = prepare_direct(worker)?;
+    let file = worker.kept.as_ref().ok_or(Errno::BADF)?;
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fs::fallocate(file, hole, at, PAGE as u64)?;
-    pwrite(file, &aligned(&mut place.memory)[..PAGE], at).map(|_| 1)
+    pwrite(file, &aligned(&mut worker.memory)[..PAGE], at).map(|_| 1)
 }
 
-/// Opens the file, once, and draws a place in it.
-fn prepare_direct(place: &mut Place) -> Result<u64> {
-    if place.kept.is_none() {
-        place.kept = Some(place.open(LARGE, OFlags::RDWR | OFlags::DIRECT)?);
+/// Opens the large file on first use, and returns a random offset in it.
+fn prepare_direct(worker: &mut Worker) -> Result<u64> {
+    if worker.kept.is_none() {
+        worker.kept = Some(worker.open(LARGE, OFlags::RDWR | OFlags::DIRECT)?);
     }
-    // Knuth's multiplier for linear congruences: the upper bits are random enough.
-    place.drawn = place.drawn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-    Ok((place.drawn >> 33) % (LARGE_MIB * MIB as u64 / PAGE as u64) * PAGE as u64)
+    // Knuth's linear congruential generator. Its upper bits are random enough.
+    worker.random = worker.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    Ok((worker.random >> 33) % (LARGE_MIB * MIB as u64 / PAGE as u64) * PAGE as u64)
 }

@@ -1,16 +1,16 @@
-//! The file systems that are measured: each with a disk of its own, a file, and the processes that
-//! serve it.
+//! The file systems under test, each with its own backing file and serving processes.
 //!
-//! * A disk's file is written in full before it is used, so that no write to it has to find room.
-//! * What a file system has mounted or started ends with it.
+//! * A backing file is written in full before use, so that no measured write allocates space in it.
+//! * Dropping a file system unmounts it and stops its processes.
 
-use super::spent::Spent;
+use super::cpu::CpuUsage;
+use crate::cluster::launcher::Launcher;
 use crate::cluster::mount::Mount;
-use crate::cluster::process::{Farewell, Process, until};
-use crate::cluster::starter::Starter;
+use crate::cluster::process::{Process, StopMethod};
 use crate::cluster::volume::{self, Volume};
-use crate::cluster::{STOP_PATIENCE, seats};
+use crate::cluster::{STOP_TIMEOUT, endpoints};
 use crate::tools::{Failure, mounted_below, output, succeed};
+use crate::wait::until;
 use rustix::fs::syncfs;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,18 +18,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Bytes of a disk, in MiB.
+/// Size of a backing file, in MiB.
 const DISK_MIB: usize = 1024;
 const MOUNTS: usize = 4;
-/// Time for a file system to be there.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a file system to be mounted.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A file system that is mounted.
+/// A mounted file system.
 pub(super) struct System {
     pub(super) name: String,
-    /// Where, once or more.
+    /// Its mount points.
     pub(super) dirs: Vec<PathBuf>,
-    /// Where the files lie that it passes on.
+    /// For a passthrough file system, the underlying directory.
     pub(super) below: Option<PathBuf>,
     kind: Kind,
 }
@@ -41,13 +41,13 @@ enum Kind {
 }
 
 impl System {
-    /// A volume of this program, with one server and four mounts.
+    /// An Outrider volume with one server and four mounts, all run by `program`.
     pub(super) fn outrider(name: &str, program: &Path, dir: &Path) -> Result<System, Failure> {
         let path = fill(dir)?;
         volume::make(program, &path, &format!("{DISK_MIB}M"), 1, &[])?;
         let volume = Volume::prepare(program, &path, "", 1)?;
-        let (seats, _) = seats(&volume, 1, dir, false)?;
-        let server = Starter::Hosted.start(program, &volume, &seats[0])?;
+        let (endpoints, _) = endpoints(&volume, 1, dir, false)?;
+        let server = Launcher::Hosted.start(program, &volume, &endpoints[0])?;
         let dirs = (0..MOUNTS).map(|number| dir.join(format!("mnt{number}"))).collect();
         let mut system = System {
             name: name.to_owned(),
@@ -64,14 +64,14 @@ impl System {
         Ok(system)
     }
 
-    /// The kernel's own, as it comes.
+    /// ext4 with default options.
     pub(super) fn ext4(name: &str, dir: &Path) -> Result<System, Failure> {
         let disk = Disk::new(dir)?;
         let dirs = vec![disk.dir.clone()];
         Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Ext4 { disk } })
     }
 
-    /// A process that passes on to ext4 what it is asked.
+    /// A FUSE process that passes requests through to ext4.
     pub(super) fn passthrough(name: &str, program: &Path, dir: &Path) -> Result<System, Failure> {
         let disk = Disk::new(dir)?;
         let mut system = System {
@@ -85,12 +85,12 @@ impl System {
         Ok(system)
     }
 
-    /// Mounts it anew, with nothing remembered.
+    /// Remounts the file system, which empties its caches.
     pub(super) fn remount(&mut self) -> Result<(), Failure> {
         match &mut self.kind {
             Kind::Outrider { mounts, .. } => end(mounts),
             Kind::Passthrough { process, disk, .. } => {
-                process.take().map(|process| process.end(STOP_PATIENCE));
+                process.take().map(|process| process.end(STOP_TIMEOUT));
                 disk.unmount()?;
                 disk.mount()?;
             }
@@ -102,12 +102,12 @@ impl System {
         self.mount()
     }
 
-    /// Starts what serves its directories.
+    /// Mounts its directories.
     fn mount(&mut self) -> Result<(), Failure> {
         match &mut self.kind {
             Kind::Outrider { program, volume, mounts, .. } => {
                 for dir in &self.dirs {
-                    // The mount makes it.
+                    // `Mount::start` creates the directory.
                     let _ = fs::remove_dir(dir);
                     mounts.push(Mount::start(&self.name, program, volume, dir.clone(), None)?);
                 }
@@ -117,17 +117,17 @@ impl System {
                 let dir = &self.dirs[0];
                 let mut command = Command::new(program);
                 command.arg("--foreground").arg(&disk.dir).arg(dir);
-                let started = Process::start(&self.name, &command, Farewell::Signal)?;
+                let started = Process::start(&self.name, &command, StopMethod::Signal)?;
                 *process = Some(started);
-                until(PATIENCE, || mounted_below(dir).then_some(()))
-                    .ok_or_else(|| Failure(format!("{} does not mount", self.name)))
+                until(TIMEOUT, || mounted_below(dir).then_some(()))
+                    .ok_or_else(|| Failure(format!("{} was not mounted in time", self.name)))
             }
             Kind::Ext4 { .. } => Ok(()),
         }
     }
 
-    /// What its processes have taken so far.
-    pub(super) fn spent(&self) -> io::Result<Spent> {
+    /// The CPU usage of its serving processes so far.
+    pub(super) fn cpu(&self) -> io::Result<CpuUsage> {
         let pids: Vec<u32> = match &self.kind {
             Kind::Outrider { server, mounts, .. } => {
                 let server = server.as_ref().map(Process::pid);
@@ -136,16 +136,16 @@ impl System {
             Kind::Passthrough { process, .. } => process.iter().map(Process::pid).collect(),
             Kind::Ext4 { .. } => Vec::new(),
         };
-        let mut spent = pids.into_iter().map(Spent::by_process);
-        spent.try_fold(Spent::default(), |sum, spent| Ok(sum.plus(&spent?)))
+        let mut cpu = pids.into_iter().map(CpuUsage::by_process);
+        cpu.try_fold(CpuUsage::default(), |sum, cpu| Ok(sum.plus(&cpu?)))
     }
 
-    /// Has everything written.
+    /// Writes back all dirty data.
     pub(super) fn sync(&self) -> io::Result<()> {
         let Some(below) = &self.below else {
             return self.dirs.iter().try_for_each(|dir| Ok(syncfs(File::open(dir)?)?));
         };
-        // Times of files that are gone can't be passed on any more, and that counts as a failure.
+        // This fails if it has to write back the timestamps of a removed file.
         let _ = syncfs(File::open(&self.dirs[0])?);
         Ok(syncfs(File::open(below)?)?)
     }
@@ -156,12 +156,12 @@ impl Drop for System {
         match &mut self.kind {
             Kind::Outrider { server, mounts, .. } => {
                 end(mounts);
-                server.take().map(|server| server.end(STOP_PATIENCE));
+                server.take().map(|server| server.end(STOP_TIMEOUT));
             }
             Kind::Passthrough { process, .. } => {
-                process.take().map(|process| process.end(STOP_PATIENCE));
+                process.take().map(|process| process.end(STOP_TIMEOUT));
             }
-            // Its disk has a drop of its own.
+            // Dropping the disk unmounts it.
             Kind::Ext4 { .. } => {}
         }
     }
@@ -170,7 +170,7 @@ impl Drop for System {
 fn end(mounts: &mut Vec<Mount>) {
     for mount in mounts.drain(..) {
         if !mount.end() {
-            eprintln!("xtask: a mount did not end in order");
+            eprintln!("xtask: a mount did not shut down cleanly");
         }
     }
 }
@@ -216,12 +216,12 @@ impl Drop for Disk {
         let detached =
             succeed("losetup --detach", Command::new("losetup").arg("--detach").arg(&self.device));
         if let Err(Failure(what)) = unmounted.and(detached) {
-            eprintln!("xtask: {} is left: {what}", self.device);
+            eprintln!("xtask: cannot release {}: {what}", self.device);
         }
     }
 }
 
-/// Makes a directory with the file that is a disk.
+/// Creates a directory with a backing file, and returns the file's path.
 fn fill(dir: &Path) -> Result<PathBuf, Failure> {
     let path = dir.join("disk");
     let filled = fs::create_dir(dir).and_then(|()| {

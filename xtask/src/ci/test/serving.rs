@@ -1,4 +1,4 @@
-//! The image as a server: elected and asked, stopped, killed, refused, paused.
+//! Guest tests of the image as a server: election, requests, shutdown, kill, refusal and pause.
 
 use super::{ADDRESSES, Bench, PATIENCE, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
@@ -13,16 +13,16 @@ const HOST: &str = "host=00112233445566778899aabbccddeeff";
 const BOOT: &str = "boot=0123456789abcdef0123456789abcdef";
 const OTHER_HOST: &str = "host=ffeeddccbbaa99887766554433221100";
 
-/// A volume of one voter, and the programs that look at it.
-struct Rig {
+/// A volume with one quorum slot, and the programs that inspect it.
+struct Fixture {
     outrider: PathBuf,
     visit: PathBuf,
     volume: PathBuf,
     port: u16,
 }
 
-impl Rig {
-    fn new(bench: &Bench<'_>) -> Result<Rig, String> {
+impl Fixture {
+    fn new(bench: &Bench<'_>) -> Result<Fixture, String> {
         let outrider = build_program(true)?;
         let visit = build_test_program("visit")?;
         let volume = bench.scratch.0.join("volume");
@@ -30,7 +30,7 @@ impl Rig {
         let mut mkfs = Command::new(&outrider);
         mkfs.args(["mkfs", "-s", "256M", "-Q", &format!("0,127.0.0.1,{port}")]).arg(&volume);
         output("outrider mkfs", &mut mkfs)?;
-        Ok(Rig { outrider, visit, volume, port })
+        Ok(Fixture { outrider, visit, volume, port })
     }
 
     fn setup(&self, bench: &Bench<'_>, more: &str) -> Setup {
@@ -46,19 +46,20 @@ impl Rig {
         bench.start_with(&self.setup(bench, more), &self.volume)
     }
 
-    /// A client comes, asks how full the volume is, and goes; it is expected to be this one.
+    /// Connects a client that reads the volume's usage and leaves. Checks the term's round and the
+    /// client id that it gets.
     fn visit(&self, round: u32, client: u32) -> Result<(), String> {
         let mut visit = Command::new(&self.visit);
         visit.arg(&self.volume).arg(format!("127.0.0.1:{}", self.port)).arg("30");
-        let told = output("visit", &mut visit)?;
+        let printed = output("visit", &mut visit)?;
         let expected = format!("round {round}, client {client}, 65536 blocks, ");
-        if told.starts_with("greeted\n") && told.contains(&expected) {
+        if printed.starts_with("greeted\n") && printed.contains(&expected) {
             return Ok(());
         }
-        Err(format!("a visitor was told '{told}', not '{expected}'"))
+        Err(format!("the client printed '{printed}'; expected '{expected}'"))
     }
 
-    /// Nothing is wrong with the volume.
+    /// Checks that the volume is consistent.
     fn check(&self) -> Result<(), String> {
         let mut check = Command::new(&self.outrider);
         output("outrider check", check.arg("check").arg(&self.volume))?;
@@ -75,77 +76,77 @@ fn stop(mut guest: Guest) -> Result<(), String> {
     )
 }
 
-/// It is elected and answers, in 32 MiB, and stops when told to: whoever comes next has the slot at
-/// once, on whatever host.
+/// The server is elected and serves in 32 MiB. After a clean shutdown, a server on any host can
+/// take the slot at once.
 pub(super) fn lives_and_stops(bench: &Bench<'_>) -> Result<(), String> {
-    let rig = Rig::new(bench)?;
-    let mut guest = rig.start(bench, HOST)?;
-    for said in [
+    let fixture = Fixture::new(bench)?;
+    let mut guest = fixture.start(bench, HOST)?;
+    for line in [
         "the server of 64 clients takes",
         "INFO elected in term 1.0",
         "INFO serves in term",
         "INFO listens at",
     ] {
-        guest.wait_for(said)?;
+        guest.wait_for(line)?;
     }
-    rig.visit(1, 1)?;
-    rig.visit(1, 2)?;
+    fixture.visit(1, 1)?;
+    fixture.visit(1, 2)?;
     guest.wait_for("INFO client 2 has left")?;
     stop(guest)?;
-    rig.check()?;
-    let mut next = rig.start(bench, OTHER_HOST)?;
+    fixture.check()?;
+    let mut next = fixture.start(bench, OTHER_HOST)?;
     next.wait_for("INFO listens at")?;
-    rig.visit(2, 3)?;
+    fixture.visit(2, 3)?;
     stop(next)?;
-    // Stopped before it has taken part.
-    let mut early = rig.start(bench, HOST)?;
+    // A shutdown before the server has taken part in an election.
+    let mut early = fixture.start(bench, HOST)?;
     early.wait_for("INFO memory: the server")?;
     early.type_in(&[STOP])?;
     expect(early, STATUS_SUCCESS, &["outrider: stopped"])?;
-    rig.check()
+    fixture.check()
 }
 
-/// Killed, it comes back in its slot on the same host, and clients find what they knew; on another
-/// host it is refused until somebody vouches for the one before it.
+/// A killed server regains its slot on the same host, with the volume's state intact. On another
+/// host it is refused until the previous server is declared fenced.
 pub(super) fn is_killed_and_comes_back(bench: &Bench<'_>) -> Result<(), String> {
-    let rig = Rig::new(bench)?;
+    let fixture = Fixture::new(bench)?;
     let here = format!("{HOST} {BOOT}");
-    let mut guest = rig.start(bench, &here)?;
+    let mut guest = fixture.start(bench, &here)?;
     guest.wait_for("INFO listens at")?;
-    rig.visit(1, 1)?;
+    fixture.visit(1, 1)?;
     drop(guest);
-    rig.check()?;
-    let mut guest = rig.start(bench, &here)?;
+    fixture.check()?;
+    let mut guest = fixture.start(bench, &here)?;
     guest.wait_for("INFO listens at")?;
-    rig.visit(2, 2)?;
+    fixture.visit(2, 2)?;
     drop(guest);
-    let refused = rig.start(bench, OTHER_HOST)?;
+    let refused = fixture.start(bench, OTHER_HOST)?;
     expect(refused, STATUS_FAILURE, &["was not shut down cleanly", "boot with fenced="])?;
-    let mut guest = rig.start(bench, &format!("{OTHER_HOST} fenced=any"))?;
+    let mut guest = fixture.start(bench, &format!("{OTHER_HOST} fenced=any"))?;
     guest.wait_for("INFO listens at")?;
-    rig.visit(3, 3)?;
+    fixture.visit(3, 3)?;
     stop(guest)?;
-    rig.check()
+    fixture.check()
 }
 
-/// The power button has it let go of its slot, and switch the machine off.
+/// The power button makes the server release its slot and power the machine off.
 pub(super) fn is_switched_off(bench: &Bench<'_>) -> Result<(), String> {
-    let rig = Rig::new(bench)?;
-    let mut setup = rig.setup(bench, HOST);
+    let fixture = Fixture::new(bench)?;
+    let mut setup = fixture.setup(bench, HOST);
     setup.exit_device = false;
-    let mut guest = bench.start_with(&setup, &rig.volume)?;
+    let mut guest = bench.start_with(&setup, &fixture.volume)?;
     guest.wait_for("INFO listens at")?;
     guest.control(&["system_powerdown"])?;
     expect(guest, 0, &["INFO stopped and released the slot", "outrider: stopped"])?;
-    rig.check()
+    fixture.check()
 }
 
-/// Of several disks it takes the one with the volume, also behind a bridge.
+/// The server picks the disk with the volume out of several, also behind a PCI bridge.
 pub(super) fn finds_its_volume(bench: &Bench<'_>) -> Result<(), String> {
     const EMPTY: &str = "driver=null-co,size=67108864,read-zeroes=on,node-name=";
     let (first, last) = (&format!("{EMPTY}e0")[..], &format!("{EMPTY}e1")[..]);
-    let rig = Rig::new(bench)?;
-    let mut setup = rig.setup(bench, HOST);
+    let fixture = Fixture::new(bench)?;
+    let mut setup = fixture.setup(bench, HOST);
     let (device, port): (_, &[&str]) = match bench.machine {
         Machine::Microvm => ("virtio-blk-device", &[]),
         Machine::Q35 => {
@@ -163,14 +164,14 @@ pub(super) fn finds_its_volume(bench: &Bench<'_>) -> Result<(), String> {
     };
     let before = empty(first, "e0").into_iter().chain(port.iter().map(|word| (*word).to_owned()));
     setup.others = [before.collect(), empty(last, "e1").into()];
-    let mut guest = bench.start_with(&setup, &rig.volume)?;
+    let mut guest = bench.start_with(&setup, &fixture.volume)?;
     guest.wait_for("INFO listens at")?;
-    rig.visit(1, 1)?;
+    fixture.visit(1, 1)?;
     stop(guest)
 }
 
-/// Two mounts of what it serves: a tree that is copied through one is seen through the other, also
-/// when the guest is killed meanwhile and another started, and when all were stopped and started.
+/// A tree that is copied into one mount is visible on another, also if the guest is killed and
+/// restarted meanwhile, and after a restart of the whole cluster.
 pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
     let volume = bench.scratch.0.join("volume");
     for kill in ["KILL=$NODE0", "KILL="] {
@@ -179,11 +180,11 @@ pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
         cluster.current_dir(root()).args(["qemu", "--dev", "--accel", "tcg", "--restart"]);
         cluster.args(["--mounts", "2", "--size", "1G", "--machine", bench.machine.name()]);
         cluster.arg("--volume").arg(&volume).arg("--run");
-        // Of what this reads, all is in the workspace, and small.
+        // The script reads only a small tree in the workspace.
         cluster.arg(format!("SRC=core FILES=120 {kill} timeout 100 sh tests/scripts/tree.sh"));
-        let told = output("cargo xtask qemu", &mut cluster)?;
-        if kill == "KILL=" && !told.contains("found and compared what was there before") {
-            return Err(format!("it forgot what it had, and said:\n{told}"));
+        let printed = output("cargo xtask qemu", &mut cluster)?;
+        if kill == "KILL=" && !printed.contains("found and compared what was there before") {
+            return Err(format!("the tree of the first run was not found; output:\n{printed}"));
         }
     }
     let outrider = build_program(true)?;
@@ -191,53 +192,53 @@ pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// What can't be served is refused in words.
+/// Each invalid configuration is refused with a message.
 pub(super) fn is_refused(bench: &Bench<'_>) -> Result<(), String> {
     let setup = bench.setup(&format!("slot=0 {ADDRESSES}"));
     bench.fails(&setup, &["outrider: the disk holds no Outrider volume"])?;
-    let rig = Rig::new(bench)?;
-    let fails = |setup: &Setup, said: &str| {
-        expect(bench.start_with(setup, &rig.volume)?, STATUS_FAILURE, &[said])
+    let fixture = Fixture::new(bench)?;
+    let fails = |setup: &Setup, line: &str| {
+        expect(bench.start_with(setup, &fixture.volume)?, STATUS_FAILURE, &[line])
     };
-    let mut setup = rig.setup(bench, HOST);
+    let mut setup = fixture.setup(bench, HOST);
     setup.append = format!("slot=3 {ADDRESSES}");
     fails(&setup, "outrider: the volume has no server in slot 3")?;
-    let mut setup = rig.setup(bench, HOST);
+    let mut setup = fixture.setup(bench, HOST);
     setup.memory = "12M".into();
     fails(&setup, "outrider: not enough memory: the server alone takes")?;
-    // A slot that is in use is noticed before anything is written.
-    let mut first = rig.start(bench, HOST)?;
+    // A slot that is in use is detected before anything is written.
+    let mut first = fixture.start(bench, HOST)?;
     first.wait_for("INFO listens at")?;
-    let mut setup = rig.setup(bench, HOST);
+    let mut setup = fixture.setup(bench, HOST);
     setup.forward.clear();
     let control = bench.beside()?;
-    let second = Guest::start(&setup, bench.image, &rig.volume, &control, PATIENCE)?;
+    let second = Guest::start(&setup, bench.image, &fixture.volume, &control, PATIENCE)?;
     expect(second, STATUS_FAILURE, &["outrider: the slot is in use on another host"])?;
-    rig.visit(1, 1)?;
+    fixture.visit(1, 1)?;
     stop(first)
 }
 
-/// A pause longer than a lease ends the term; another begins.
+/// A pause longer than a lease ends the term, and a new term begins.
 pub(super) fn is_deposed_by_a_pause(bench: &Bench<'_>) -> Result<(), String> {
     const PAUSE: Duration = Duration::from_secs(4);
-    let rig = Rig::new(bench)?;
-    let mut guest = rig.start(bench, HOST)?;
+    let fixture = Fixture::new(bench)?;
+    let mut guest = fixture.start(bench, HOST)?;
     guest.wait_for("INFO listens at")?;
-    // By then the guest knows where in the second its real-time clock is.
+    // By then the guest has measured the phase of its real-time clock.
     thread::sleep(Duration::from_millis(1500));
     guest.control(&["stop"])?;
     thread::sleep(PAUSE);
     guest.control(&["cont"])?;
-    for said in [
+    for line in [
         "the machine was paused for",
         "WARN deposed from term 1.0: the lease was not renewed",
         "INFO resigned from term 1.0",
         "INFO elected in term 2.0",
         "INFO listens at",
     ] {
-        guest.wait_for(said)?;
+        guest.wait_for(line)?;
     }
-    rig.visit(2, 1)?;
+    fixture.visit(2, 1)?;
     stop(guest)?;
-    rig.check()
+    fixture.check()
 }

@@ -1,42 +1,42 @@
-//! What came of all rounds, as a table.
+//! The table of results over all rounds.
 
 use super::Sample;
-use super::phases::{Chain, Step};
+use super::phases::{Group, Phase};
 use std::time::Duration;
 
-/// The samples of each phase: by file system, one a round.
-pub(super) struct Figures {
+/// The samples of each phase, by file system and round.
+pub(super) struct Results {
     systems: Vec<String>,
     rows: Vec<Row>,
 }
 
 struct Row {
-    chain: &'static str,
-    step: &'static str,
+    group: &'static str,
+    phase: &'static str,
     threads: usize,
     samples: Vec<Vec<Sample>>,
 }
 
-impl Figures {
-    /// For these file systems; the first is compared with the others.
-    pub(super) fn new(systems: Vec<String>) -> Figures {
-        Figures { systems, rows: Vec::new() }
+impl Results {
+    /// An empty table for these file systems. The first is compared with the others.
+    pub(super) fn new(systems: Vec<String>) -> Results {
+        Results { systems, rows: Vec::new() }
     }
 
-    /// Takes a sample of this file system.
+    /// Adds a sample for the file system with the index `system`.
     pub(super) fn add(
         &mut self,
-        chain: &Chain,
-        step: &Step,
+        group: &Group,
+        phase: &Phase,
         threads: usize,
         system: usize,
         sample: Sample,
     ) {
-        let (chain, step) = (chain.name, step.name);
-        let is_this = |row: &Row| (row.chain, row.step, row.threads) == (chain, step, threads);
+        let (group, phase) = (group.name, phase.name);
+        let is_this = |row: &Row| (row.group, row.phase, row.threads) == (group, phase, threads);
         let index = self.rows.iter().position(is_this).unwrap_or_else(|| {
             let samples = vec![Vec::new(); self.systems.len()];
-            self.rows.push(Row { chain, step, threads, samples });
+            self.rows.push(Row { group, phase, threads, samples });
             self.rows.len() - 1
         });
         self.rows[index].samples[system].push(sample);
@@ -51,17 +51,20 @@ impl Figures {
         let others = || self.systems.iter().skip(1);
         let mut head = format!("  {:<28}{:>8}{:>10}", "phase", "threads", "a second");
         others().for_each(|name| head.push_str(&format!("  {:>20}", format!("/ {name}"))));
-        head.push_str("   us of the processor; switches");
+        head.push_str("   CPU us; context switches");
         lines.push(head);
-        let mut chain = "";
+        let mut group = "";
         for row in &self.rows {
-            if row.chain != chain {
-                chain = row.chain;
-                lines.push(format!("  {chain}"));
+            if row.group != group {
+                group = row.group;
+                lines.push(format!("  {group}"));
             }
             lines.push(row.line());
         }
-        lines.push(format!("  costs are those of {}", self.systems.join(", ")));
+        lines.push(format!(
+            "  CPU and context switches are listed for: {}",
+            self.systems.join(", ")
+        ));
         lines
     }
 }
@@ -73,7 +76,7 @@ impl Row {
         };
         let ours = column(0, |sample| sample.rate);
         let rate = quartiles(ours.clone())[1];
-        let mut line = format!("    {:<26}{:>8}{rate:>10.0}", self.step, self.threads);
+        let mut line = format!("    {:<26}{:>8}{rate:>10.0}", self.phase, self.threads);
         for index in 1..self.samples.len() {
             let theirs = column(index, |sample| sample.rate);
             if theirs.is_empty() {
@@ -91,9 +94,9 @@ impl Row {
             };
             (0..self.samples.len()).map(cost).collect::<Vec<_>>().join(" ")
         };
-        let (processor, switches) =
-            (costs(|sample| sample.processor), costs(|sample| sample.switches));
-        line.push_str(&format!("   {processor}; {switches}"));
+        let (cpu_time, switches) =
+            (costs(|sample| sample.cpu_time), costs(|sample| sample.switches));
+        line.push_str(&format!("   {cpu_time}; {switches}"));
         line
     }
 }
@@ -113,7 +116,7 @@ mod tests {
     use super::quartiles;
 
     #[test]
-    fn quartiles_lie_among_the_values() {
+    fn quartiles_are_interpolated() {
         assert_eq!(quartiles(vec![3.0, 1.0, 2.0]), [1.5, 2.0, 2.5]);
         assert_eq!(quartiles(vec![7.0]), [7.0; 3]);
     }

@@ -1,9 +1,9 @@
-//! How the servers of a cluster are started: as processes, or as guests.
+//! Launching of a cluster's servers, as processes or as guests.
 //!
-//! * A slot of the volume is held until the guest in it has ended, so a guest may say that it runs
-//!   on the host of the one before it, which is gone with all that it had in flight.
+//! A guest's QEMU process holds a lock on its slot until it exits. The next guest may therefore
+//! claim the same host id: its predecessor has exited, and has no I/O in flight.
 
-use super::process::{Farewell, Process};
+use super::process::{Process, StopMethod};
 use super::volume::Volume;
 use super::{AccelChoice, Options};
 use crate::guest::{
@@ -19,38 +19,38 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Time in which a guest must say its first line, or its accelerator doesn't work.
-const PROBE: Duration = Duration::from_secs(3);
+/// Timeout for a guest's first line of output. After it, the accelerator counts as broken.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts servers.
-pub(crate) enum Starter {
+pub(crate) enum Launcher {
     Guests { image: PathBuf, setup: Box<Setup>, trace: Option<Trace> },
     Hosted,
 }
 
-/// How the guests' trace is shown.
+/// The filter and decoder for the guests' trace.
 pub(crate) struct Trace {
     filter: String,
     decoder: PathBuf,
 }
 
-/// A server's place.
+/// A server's slot and addresses.
 #[derive(Debug, Clone)]
-pub(crate) struct Seat {
+pub(crate) struct Endpoint {
     pub(crate) slot: u8,
-    /// Where it listens: what connects to the address that the volume names must get here.
+    /// The listen address. Connections to the slot's configured address must arrive here.
     pub(crate) at: SocketAddr,
-    /// Where a guest's monitor listens.
+    /// The socket of a guest's QEMU monitor.
     pub(crate) control: PathBuf,
 }
 
-impl Starter {
+impl Launcher {
     pub(crate) fn guests(
         image: PathBuf,
         volume: &Volume,
         options: &Options,
         scratch: &Scratch,
-    ) -> Result<Starter, Failure> {
+    ) -> Result<Launcher, Failure> {
         let mut setup = Setup::new(options.machine, "");
         setup.memory.clone_from(&options.memory);
         setup.accel = match options.accel {
@@ -69,35 +69,35 @@ impl Starter {
             Some(filter) => Some(Trace { filter, decoder: trace::build_decoder(true)? }),
             None => None,
         };
-        Ok(Starter::Guests { image, setup: Box::new(setup), trace })
+        Ok(Launcher::Guests { image, setup: Box::new(setup), trace })
     }
 
     /// Whether servers are guests.
     pub(crate) fn is_guests(&self) -> bool {
-        matches!(self, Starter::Guests { .. })
+        matches!(self, Launcher::Guests { .. })
     }
 
     pub(crate) fn start(
         &self,
         outrider: &Path,
         volume: &Volume,
-        seat: &Seat,
+        endpoint: &Endpoint,
     ) -> Result<Process, Failure> {
-        let Seat { slot, at, control } = seat;
+        let Endpoint { slot, at, control } = endpoint;
         let name = format!("server {slot}");
-        let Starter::Guests { image, setup, trace } = self else {
+        let Launcher::Guests { image, setup, trace } = self else {
             let mut command = Command::new(outrider);
             command.args(["server", "--slot", &slot.to_string()]);
             if *at != volume.voters[usize::from(*slot)] {
                 command.args(["--listen", &at.to_string()]);
             }
             command.arg(&volume.path);
-            return Process::start(&name, &command, Farewell::Signal);
+            return Process::start(&name, &command, StopMethod::Signal);
         };
         let mut setup = setup.clone();
         let port = at.port();
         setup.append = format!("slot={slot} ip=10.0.2.15/24 gw=10.0.2.2 listen={port}");
-        setup.append.push_str(&who());
+        setup.append.push_str(&host_options());
         setup.forward = format!(",hostfwd=tcp:{at}-:{port}");
         let mut decoder = None;
         if let Some(trace) = trace {
@@ -106,19 +106,19 @@ impl Starter {
             setup.append.push_str(&format!(" trace={}", trace.filter));
             setup.stream_trace_to(&fifo);
         }
-        let held = volume.hold(*slot)?;
-        if held.everywhere {
+        let lock = volume.lock_slot(*slot)?;
+        if lock.everywhere {
             setup.append.push_str(" alone");
         }
-        for file in &held.files {
+        for file in &lock.files {
             fcntl_setfd(file, FdFlags::empty())
-                .map_err(|error| Failure(format!("a lock can't be passed on: {error}")))?;
+                .map_err(|error| Failure(format!("cannot pass a lock to QEMU: {error}")))?;
         }
         let mut command = setup.command(image, &volume.path);
         command.args(["-qmp".into(), format!("unix:{},server=on,wait=off", control.display())]);
-        let process = Process::start(&name, &command, Farewell::Byte(STOP));
-        // From here on the guest's process alone holds the slot.
-        drop(held);
+        let process = Process::start(&name, &command, StopMethod::Byte(STOP));
+        // From here on only the guest's process holds the slot's lock.
+        drop(lock);
         let mut process = process?;
         process.decoder = decoder;
         Ok(process)
@@ -133,19 +133,19 @@ impl Trace {
         mkfifoat(CWD, fifo, Mode::RUSR | Mode::WUSR)
             .map_err(|error| Failure(format!("{}: {error}", fifo.display())))?;
         let command = trace::decode(&self.decoder, image, fifo, true);
-        Process::start(&format!("{guest} trace"), &command, Farewell::Signal)
+        Process::start(&format!("{guest} trace"), &command, StopMethod::Signal)
     }
 }
 
-/// Whether a guest gets as far as its first line with KVM. That the device is there says little.
+/// Whether a guest boots with KVM. The presence of `/dev/kvm` does not prove that.
 fn has_kvm(setup: &Setup, image: &Path, scratch: &Scratch) -> bool {
     if File::options().read(true).write(true).open("/dev/kvm").is_err() {
         return false;
     }
-    // It refuses this command line, in words.
+    // The image rejects this command line with a message.
     let setup = Setup { accel: Accel::Kvm, append: "kvm".into(), quiet: true, ..setup.clone() };
     let said = scratch.disk().and_then(|disk| {
-        let guest = Guest::start(&setup, image, &disk, scratch, PROBE)?;
+        let guest = Guest::start(&setup, image, &disk, scratch, PROBE_TIMEOUT)?;
         guest.wait()
     });
     let works = said.is_ok_and(|ended| ended.lines.iter().any(|line| line.contains("'kvm'")));
@@ -153,10 +153,10 @@ fn has_kvm(setup: &Setup, image: &Path, scratch: &Scratch) -> bool {
     works
 }
 
-/// The ids of the host that guests on this machine run on, and of its boot, as the image takes
-/// them: the machine's, with every bit turned, so that they are nobody else's. Without them a
-/// killed guest's slot has to be vouched for.
-fn who() -> String {
+/// The `host=` and `boot=` options for guests on this machine: the machine's ids with every bit
+/// inverted, so that they differ from those of its processes. Without them, a killed guest would
+/// have to be fenced manually.
+fn host_options() -> String {
     let id = |path| {
         let digits = fs::read_to_string(path).ok()?.trim().replace('-', "");
         u128::from_str_radix(&digits, 16).ok().map(|id| format!("{:032x}", !id))

@@ -1,0 +1,163 @@
+//! A TCP proxy that can partition a server. It forwards connections from the slot's configured
+//! address to the server's listen address.
+//!
+//! * Bytes are forwarded in order. A stall delays them. A reset closes all connections, and also
+//!   new ones until the link is up again.
+//! * Threads exit with their connection, or when the proxy is dropped.
+
+use crate::tools::Failure;
+use crate::wait::POLL_INTERVAL;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::thread;
+use std::time::Duration;
+
+/// Timeout for connecting to the server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of the link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum LinkState {
+    /// Bytes are forwarded.
+    Up,
+    /// Bytes are held back.
+    Stalled,
+    /// Connections are closed.
+    Reset,
+    /// The proxy has been dropped.
+    Closed,
+}
+
+#[derive(Debug, Clone)]
+struct Shared(Arc<AtomicU8>);
+
+impl Shared {
+    fn now(&self) -> LinkState {
+        let now = self.0.load(Ordering::Relaxed);
+        let all = [LinkState::Up, LinkState::Stalled, LinkState::Reset];
+        all.into_iter().find(|state| *state as u8 == now).unwrap_or(LinkState::Closed)
+    }
+}
+
+/// A running proxy.
+#[derive(Debug)]
+pub(crate) struct Proxy(Shared);
+
+impl Proxy {
+    /// Forwards connections from one address to another.
+    pub(crate) fn new(from: SocketAddr, to: SocketAddr) -> Result<Proxy, Failure> {
+        let proxy = TcpListener::bind(from).and_then(|listener| Proxy::of(listener, to));
+        proxy.map_err(|error| Failure(format!("proxy at {from}: {error}")))
+    }
+
+    /// Forwards the listener's connections to an address.
+    fn of(listener: TcpListener, to: SocketAddr) -> std::io::Result<Proxy> {
+        listener.set_nonblocking(true)?;
+        let shared = Shared(Arc::new(AtomicU8::new(LinkState::Up as u8)));
+        let theirs = shared.clone();
+        thread::spawn(move || accept_all(&listener, to, &theirs));
+        Ok(Proxy(shared))
+    }
+
+    /// Sets the state of the link.
+    pub(crate) fn set_state(&self, state: LinkState) {
+        self.0.0.store(state as u8, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.set_state(LinkState::Closed);
+    }
+}
+
+fn accept_all(listener: &TcpListener, to: SocketAddr, shared: &Shared) {
+    while shared.now() != LinkState::Closed {
+        let Ok((stream, _)) = listener.accept() else {
+            thread::sleep(POLL_INTERVAL);
+            continue;
+        };
+        if shared.now() == LinkState::Reset {
+            continue;
+        }
+        let shared = shared.clone();
+        thread::spawn(move || {
+            // On an error, dropping the stream closes the connection.
+            let _ = connect(&stream, to, &shared);
+        });
+    }
+}
+
+fn connect(client: &TcpStream, to: SocketAddr, shared: &Shared) -> std::io::Result<()> {
+    let server = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)?;
+    for stream in [client, &server] {
+        stream.set_nonblocking(false)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(POLL_INTERVAL))?;
+    }
+    let back = (server.try_clone()?, client.try_clone()?, shared.clone());
+    thread::spawn(move || forward(&back.0, &back.1, &back.2));
+    forward(client, &server, shared);
+    Ok(())
+}
+
+/// Forwards bytes until either end closes.
+fn forward(mut from: &TcpStream, mut to: &TcpStream, shared: &Shared) {
+    let mut bytes = [0; 16 << 10];
+    loop {
+        match shared.now() {
+            LinkState::Up => {}
+            LinkState::Stalled => {
+                thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            LinkState::Reset | LinkState::Closed => break,
+        }
+        match from.read(&mut bytes) {
+            Ok(0) => break,
+            Ok(len) if to.write_all(&bytes[..len]).is_err() => break,
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
+            Err(_) => break,
+        }
+    }
+    // Fails only if the socket is already closed.
+    let _ = from.shutdown(Shutdown::Both);
+    let _ = to.shutdown(Shutdown::Both);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{LinkState, Proxy};
+    use std::io::{Read, Write};
+    use std::net::{Ipv4Addr, TcpListener, TcpStream};
+    use std::time::Duration;
+
+    #[test]
+    fn proxy_forwards_stalls_and_resets() {
+        let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let at = listener.local_addr().unwrap();
+        let proxy = Proxy::of(listener, server.local_addr().unwrap()).unwrap();
+        let mut client = TcpStream::connect(at).unwrap();
+        let (mut served, _) = server.accept().unwrap();
+        let mut byte = [0];
+        client.write_all(b"a").unwrap();
+        served.read_exact(&mut byte).unwrap();
+        proxy.set_state(LinkState::Stalled);
+        std::thread::sleep(Duration::from_millis(100));
+        client.write_all(b"b").unwrap();
+        served.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        assert!(served.read_exact(&mut byte).is_err(), "the link is stalled");
+        proxy.set_state(LinkState::Up);
+        served.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        served.read_exact(&mut byte).unwrap();
+        assert_eq!(byte, *b"b");
+        proxy.set_state(LinkState::Reset);
+        assert_eq!(served.read(&mut byte).unwrap(), 0, "the connection is closed");
+        assert!(TcpStream::connect(at).unwrap().read(&mut byte).is_ok_and(|len| len == 0));
+    }
+}

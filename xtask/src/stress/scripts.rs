@@ -1,0 +1,127 @@
+//! The stress scripts in `tests/scripts` that are too slow for the gate or need more tools.
+
+use crate::cluster::{self, Kind};
+use crate::tools::{Failure, Tool, Tools, build_program, root, succeed};
+use clap::ValueEnum;
+use std::path::PathBuf;
+use std::process::Command;
+
+const PYTHON: Tool = Tool { program: "python3", package: "python3" };
+const IP: Tool = Tool { program: "ip", package: "iproute2" };
+const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
+const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
+const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };
+const GIT: Tool = Tool { program: "git", package: "git" };
+const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The scripts to run. The default is all.
+    scripts: Vec<Script>,
+    /// Duration of `deaths` and of `one-directory`.
+    #[arg(long, default_value_t = 10.0)]
+    minutes: f64,
+    /// Seed for the faults of `deaths`.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Build the program without optimisation.
+    #[arg(long)]
+    dev: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Script {
+    /// Sync files while mounts and the leader are killed, paused and partitioned.
+    Deaths,
+    /// Kill SQLite and PostgreSQL with their host, and count their commits on another.
+    Databases,
+    /// Count the device I/O of fsync, and replay a full journal.
+    Syncs,
+    /// Change one directory from two mounts, and check that no lookup is stale.
+    OneDirectory,
+    /// Count the FUSE requests of common programs.
+    CountRequests,
+    /// Measure the space and memory that files take.
+    Sizing,
+}
+
+impl Script {
+    fn path(self) -> PathBuf {
+        root().join("tests/scripts").join(match self {
+            Script::Deaths => "deaths.py",
+            Script::Databases => "databases.py",
+            Script::Syncs => "syncs.py",
+            Script::OneDirectory => "one_directory.py",
+            Script::CountRequests => "count_requests.py",
+            Script::Sizing => "sizing.sh",
+        })
+    }
+
+    /// The tools that it needs in addition to Python.
+    fn tools(self) -> &'static [Tool] {
+        match self {
+            Script::Deaths | Script::Syncs => &[IP],
+            Script::Databases => &[IP, POSTGRES, EXT4],
+            Script::OneDirectory => &[],
+            Script::CountRequests => &[RSYNC, GIT],
+            Script::Sizing => &[PGREP],
+        }
+    }
+}
+
+/// Runs the scripts in sequence. A failure does not stop the remaining ones.
+pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
+    tools.need_mounts()?;
+    tools.need(&PYTHON)?;
+    let all = Script::value_variants();
+    let scripts = if options.scripts.is_empty() { all } else { &options.scripts };
+    let mut failures = Vec::new();
+    for script in scripts {
+        match run_script(tools, options, *script) {
+            Ok(0) => {}
+            Ok(cluster::INTERRUPTED) => return Err(Failure::new("interrupted")),
+            Ok(status) => failures.push(format!("{}: status {status}", script.path().display())),
+            Err(failure) => failures.push(format!("{}: {failure}", script.path().display())),
+        }
+    }
+    if failures.is_empty() { Ok(()) } else { Err(Failure(failures.join("; "))) }
+}
+
+/// Runs one script, and returns its exit status.
+fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Failure> {
+    script.tools().iter().try_for_each(|tool| tools.need(tool))?;
+    let (path, Options { minutes, seed, dev, .. }) = (script.path(), options);
+    // These scripts build their own cluster from network namespaces and loop devices.
+    let standalone = |arguments: &[String]| {
+        let mut python = Command::new(PYTHON.program);
+        python.arg("-B").arg(&path).args(arguments).env("OUTRIDER", build_program(*dev)?);
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        succeed(&name, &mut python).map(|()| 0)
+    };
+    let on_mounts = |mounts: u16, command: String| {
+        let cluster =
+            cluster::Options::for_command(command).with_mounts(mounts, "8G").with_dev_build(*dev);
+        cluster::run(Kind::Hosted, tools, &cluster)
+    };
+    let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());
+    match script {
+        Script::Deaths => standalone(&[minutes.to_string(), seed.to_string()]),
+        Script::Databases | Script::Syncs => standalone(&[]),
+        Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
+        Script::CountRequests => on_mounts(2, python),
+        Script::Sizing => on_mounts(1, format!("sh '{}'", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Script;
+    use clap::ValueEnum;
+
+    #[test]
+    fn every_script_exists() {
+        for script in Script::value_variants() {
+            assert!(script.path().is_file(), "{} is missing", script.path().display());
+        }
+    }
+}
