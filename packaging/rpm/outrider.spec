@@ -5,21 +5,21 @@ Summary: Cluster file system on one shared block device
 License: MIT OR Apache-2.0
 Requires: fuse3
 
-# The tree is finished: nothing in it is to be stripped or packed once more.
+# The tree is final: do not strip or compress its files again.
 %global __os_install_post %{nil}
 %global debug_package %{nil}
 %global _build_id_links none
 
 %description
-Up to 16 hosts that see one block device mount one coherent tree on it. This
-is the program, by all names that mount(8), fstab, mkfs(8) and fsck(8) know it
-by, with its manual pages, a systemd unit for servers, and the rule that has
-udev know its volumes.
+Outrider lets several hosts mount one coherent file system on a shared block
+device. This package contains the program, its helpers for mount(8), mkfs(8)
+and fsck(8), manual pages, a systemd unit for servers, and a udev rule that
+identifies volumes.
 
 %install
 cp --archive '@TREE@/.' %{buildroot}
 
-# Mounts and servers at work are nobody's to stop when this is removed: there is no script for it.
+# There is no removal script: running mounts and servers must not be stopped.
 %post
 if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 if [ -d /run/udev ]; then udevadm trigger --subsystem-match=block || :; fi

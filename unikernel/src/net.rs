@@ -113,7 +113,7 @@ impl NetLimits {
     }
 }
 
-/// What a slot is used for.
+/// The use of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Slot {
     Free,
@@ -124,7 +124,7 @@ enum Slot {
     Lingering { since: Instant },
 }
 
-/// How many slots of each kind there are.
+/// The number of slots of each kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SlotCounts {
     /// Listening.
@@ -158,7 +158,7 @@ pub struct Stack<'m, D: Device> {
 /// Why a stack can't be built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StackError {
-    /// The arena has no room for the pools.
+    /// The arena is too small for the pools.
     Memory,
     /// The limits contradict each other.
     Limits,

@@ -71,7 +71,7 @@ pub enum Fault {
     DoubleFault,
 }
 
-/// What to do.
+/// The image's mode of operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Serve in this quorum slot.
@@ -85,7 +85,7 @@ pub enum Mode {
 /// The parsed command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// What to do.
+    /// The image's mode of operation.
     pub mode: Mode,
     /// The node's addresses.
     pub addresses: Vec<Prefixed, ADDRESSES_MAX>,

@@ -41,22 +41,22 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT: u32 = 1;
 const MAGIC: u64 = u64::from_le_bytes(*b"scratch!");
 
-/// What to test.
+/// The tests to run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     /// Blocks of the disk; `None` without a disk.
     pub disk_blocks: Option<u64>,
     /// Port to echo at.
     pub echo: Option<u16>,
-    /// Where to connect.
+    /// The address to connect to.
     pub connect: Option<SocketAddr>,
-    /// How long to sleep.
+    /// The time to sleep.
     pub linger: Duration,
     /// Makes this run's pattern differ from the last one's.
     pub seed: u64,
 }
 
-/// What went wrong.
+/// The cause of a failed test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     /// The disk holds foreign data, which must not be overwritten.

@@ -126,7 +126,7 @@ pub(crate) struct Image {
     data: Area,
 }
 
-/// Where the linker put the image.
+/// The addresses of the image's segments.
 pub(crate) fn image() -> Image {
     unsafe extern "C" {
         static image_start: u8;

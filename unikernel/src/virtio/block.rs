@@ -45,7 +45,7 @@ const STATUS_OK: u8 = 0;
 const STATUS_UNSUPPORTED: u8 = 2;
 const STATUS_PENDING: u8 = 0xff;
 
-/// What makes a completed write durable.
+/// The way in which a completed write becomes durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Durability {
     /// A flush that the device carries out.
@@ -65,7 +65,7 @@ pub(crate) enum BlockError {
     Ring,
     /// The device's configuration can't be read.
     Config,
-    /// The arena has no room for the requests.
+    /// The arena is too small for the requests.
     Memory,
 }
 
@@ -154,7 +154,7 @@ impl Disk {
         })
     }
 
-    /// What makes a completed write durable on this disk.
+    /// The way in which a completed write becomes durable on this disk.
     pub(crate) fn durability(&self) -> Durability {
         self.durability
     }
@@ -291,7 +291,7 @@ impl Disk {
             }
         }
         self.flights[usize::from(flight)] = None;
-        self.free.push(flight).expect("there is room for every flight");
+        self.free.push(flight).expect("the list has capacity for all requests");
         Some(completion_of(tag, kind, result))
     }
 

@@ -70,7 +70,7 @@ pub(crate) enum CardError {
     Ring,
     /// The device's configuration can't be read.
     Config,
-    /// The arena has no room for the frames.
+    /// The arena is too small for the frames.
     Memory,
 }
 
