@@ -35,5 +35,9 @@ SECTIONS
   } :data
 
   /* Nothing unwinds. */
-  /DISCARD/ : { *(.eh_frame .eh_frame_hdr .gcc_except_table .gcc_except_table.*) *(.comment) *(.note.GNU-stack) *(.note.gnu.*) }
+  /DISCARD/ :
+  {
+    *(.eh_frame .eh_frame_hdr .gcc_except_table .gcc_except_table.*)
+    *(.comment) *(.note.GNU-stack) *(.note.gnu.*)
+  }
 }

@@ -222,8 +222,8 @@ pub(crate) fn run_with_faults(
     }
 }
 
-/// Chooses the servers' endpoints: behind proxies if `proxied`, and otherwise at the addresses in the
-/// volume's configuration.
+/// Chooses the servers' endpoints: behind proxies if `proxied`, and otherwise at the addresses in
+/// the volume's configuration.
 pub(crate) fn endpoints(
     volume: &Volume,
     slots: u8,

@@ -144,7 +144,7 @@ pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fus
 pub(crate) const GETFATTR: Tool = Tool { program: "getfattr", package: "attr" };
 
 /// Programs with which tests try to reformat a volume's device.
-pub(crate) const DEVICE_TAKERS: [Tool; 5] = [
+pub(crate) const FORMATTERS: [Tool; 5] = [
     Tool { program: "mkfs.ext4", package: "e2fsprogs" },
     Tool { program: "mkfs.xfs", package: "xfsprogs" },
     Tool { program: "pvcreate", package: "lvm2" },

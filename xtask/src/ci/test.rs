@@ -11,7 +11,7 @@ use crate::ci::timetable::Timetable;
 use crate::guest::{FILE, Guest, Machine, Scratch, Setup};
 use crate::image;
 use crate::tools::{
-    DEVICE_TAKERS, FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root,
+    FORMATTERS, FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root,
 };
 use std::env;
 use std::io::{Read, Write};
@@ -58,7 +58,7 @@ impl Tally {
             return Err(Failure::new("tests failed"));
         }
         if skipped > 0 && env::var("CI").is_ok_and(|value| value == "true") {
-            return Err(Failure::new("tests were skipped, and CI has all they need"));
+            return Err(Failure::new("tests were skipped, which CI=true does not allow"));
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ pub(crate) fn run_beside(
         });
         scope.spawn(|| {
             // Installs the tools. A test that still lacks one reports that itself.
-            for tool in DEVICE_TAKERS.iter().filter(|_| !programs.is_empty()) {
+            for tool in FORMATTERS.iter().filter(|_| !programs.is_empty()) {
                 tools.have(tool);
             }
             run_programs(true);
@@ -147,8 +147,8 @@ const GUEST_TESTS: [(&str, GuestTest); 18] = [
     ("foreign_disk", foreign_disk),
     ("entropy", entropy),
     ("pause", pause),
-    ("server", serving::lives_and_stops),
-    ("server_killed", serving::is_killed_and_comes_back),
+    ("server", serving::serves_and_shuts_down),
+    ("server_killed", serving::restarts_after_kill),
     ("server_refused", serving::is_refused),
     ("server_switched_off", serving::is_switched_off),
     ("server_of_several_disks", serving::finds_its_volume),
@@ -232,8 +232,8 @@ fn run_cluster_test(
         Ok(times.time(&name, || output("cargo xtask torture", &mut torture))?)
     });
     match result {
-        Ok(said) => {
-            said.lines().filter(|line| line.starts_with("torture:")).for_each(|line| {
+        Ok(printed) => {
+            printed.lines().filter(|line| line.starts_with("torture:")).for_each(|line| {
                 println!("{line}");
             });
             println!("test {name} ... ok");
@@ -279,12 +279,12 @@ impl Bench<'_> {
 
 fn expect(guest: Guest, status: i32, parts: &[&str]) -> Result<(), String> {
     let ended = guest.wait()?;
-    let said = ended.lines.join("\n");
+    let printed = ended.lines.join("\n");
     if ended.status != Some(status) {
-        return Err(format!("status {:?} instead of {status}; it said:\n{said}", ended.status));
+        return Err(format!("status {:?} instead of {status}; output:\n{printed}", ended.status));
     }
-    match parts.iter().find(|part| !said.contains(**part)) {
-        Some(part) => Err(format!("it never said '{part}', but:\n{said}")),
+    match parts.iter().find(|part| !printed.contains(**part)) {
+        Some(part) => Err(format!("the guest did not print '{part}'; its output:\n{printed}")),
         None => Ok(()),
     }
 }
@@ -330,7 +330,7 @@ fn echo(bench: &Bench<'_>) -> Result<(), String> {
     (&stream).read_exact(&mut got).map_err(fail)?;
     sender.join().map_err(|_| "the sender panicked")?.map_err(fail)?;
     if got != sent {
-        return Err("other bytes came back than were sent".into());
+        return Err("the echoed bytes differ from those sent".into());
     }
     drop(stream);
     expect(guest, STATUS_SUCCESS, &["selftest: echoed 200000 bytes", "selftest: passed"])
@@ -429,7 +429,7 @@ fn foreign_disk(bench: &Bench<'_>) -> Result<(), String> {
     std::fs::write(&disk, &content).map_err(|error| error.to_string())?;
     expect(bench.start_with(&setup, &disk)?, STATUS_FAILURE, &["NotScratch"])?;
     let after = std::fs::read(&disk).map_err(|error| error.to_string())?;
-    if after == content { Ok(()) } else { Err("it wrote to the disk".into()) }
+    if after == content { Ok(()) } else { Err("the guest wrote to the disk".into()) }
 }
 
 /// Without a source of entropy nothing starts; a virtio device is one.

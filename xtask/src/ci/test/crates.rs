@@ -5,11 +5,12 @@
 
 use super::Tally;
 use crate::tools::{Failure, cargo, output};
+use crate::wait::until;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
-use std::{env, fs, io, thread};
+use std::time::Duration;
+use std::{env, fs, io};
 
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 3] = ["real", "outrider_hosted", "outrider"];
@@ -20,7 +21,6 @@ const SEED: &str = "PROPTEST_RNG_SEED";
 
 /// Several times what the slowest test program takes on two busy cores.
 const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A test program.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(super) fn build() -> Result<Vec<Program>, Failure> {
     let messages = output("building all tests", &mut command)?;
     let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();
     if programs.is_empty() {
-        return Err(Failure::new("cargo names no program of tests"));
+        return Err(Failure::new("cargo built no test program"));
     }
     // Its tests take longest by far.
     programs.sort_by_key(|program| program.name != "simulated");
@@ -76,7 +76,7 @@ impl Program {
         let (status, printed) = match run_within(&mut command, time_limit()) {
             Ok(ended) => ended,
             Err(error) => {
-                println!("{} can't be run: {error}", self.path.display());
+                println!("cannot run {}: {error}", self.path.display());
                 return Tally { failed: 1, ..tally };
             }
         };
@@ -109,12 +109,7 @@ fn run_within(command: &mut Command, limit: Duration) -> io::Result<(Option<Exit
     // A pipe would stay open for as long as any process that a test has left behind.
     let output = tempfile::NamedTempFile::new()?;
     let mut child = command.stdout(output.reopen()?).spawn()?;
-    let deadline = Instant::now() + limit;
-    let mut status = child.try_wait()?;
-    while status.is_none() && Instant::now() < deadline {
-        thread::sleep(POLL_INTERVAL);
-        status = child.try_wait()?;
-    }
+    let status = until(limit, || child.try_wait().transpose()).transpose()?;
     if status.is_none() {
         // Not waited for: a process that is blocked on a FUSE mount may never exit.
         child.kill()?;

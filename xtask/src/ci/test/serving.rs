@@ -1,6 +1,6 @@
 //! Guest tests of the image as a server: election, requests, shutdown, kill, refusal and pause.
 
-use super::{ADDRESSES, Bench, PATIENCE, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
+use super::{ADDRESSES, Bench, GUEST_TIMEOUT, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
 use crate::tools::{build_program, build_test_program, output, root};
 use std::env;
@@ -78,7 +78,7 @@ fn stop(mut guest: Guest) -> Result<(), String> {
 
 /// The server is elected and serves in 32 MiB. After a clean shutdown, a server on any host can
 /// take the slot at once.
-pub(super) fn lives_and_stops(bench: &Bench<'_>) -> Result<(), String> {
+pub(super) fn serves_and_shuts_down(bench: &Bench<'_>) -> Result<(), String> {
     let fixture = Fixture::new(bench)?;
     let mut guest = fixture.start(bench, HOST)?;
     for line in [
@@ -108,7 +108,7 @@ pub(super) fn lives_and_stops(bench: &Bench<'_>) -> Result<(), String> {
 
 /// A killed server regains its slot on the same host, with the volume's state intact. On another
 /// host it is refused until the previous server is declared fenced.
-pub(super) fn is_killed_and_comes_back(bench: &Bench<'_>) -> Result<(), String> {
+pub(super) fn restarts_after_kill(bench: &Bench<'_>) -> Result<(), String> {
     let fixture = Fixture::new(bench)?;
     let here = format!("{HOST} {BOOT}");
     let mut guest = fixture.start(bench, &here)?;
@@ -212,7 +212,7 @@ pub(super) fn is_refused(bench: &Bench<'_>) -> Result<(), String> {
     let mut setup = fixture.setup(bench, HOST);
     setup.forward.clear();
     let control = bench.beside()?;
-    let second = Guest::start(&setup, bench.image, &fixture.volume, &control, PATIENCE)?;
+    let second = Guest::start(&setup, bench.image, &fixture.volume, &control, GUEST_TIMEOUT)?;
     expect(second, STATUS_FAILURE, &["outrider: the slot is in use on another host"])?;
     fixture.visit(1, 1)?;
     stop(first)
