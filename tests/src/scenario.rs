@@ -1,10 +1,10 @@
-//! Scenarios: what runs on the machines, what goes wrong, and who looks.
+//! Simulation scenarios: the programs on the hosts, the injected faults, and the checkers.
 //!
 //! # Invariants
 //!
-//! * A scenario adds nothing to a run that isn't a function of the seed.
-//! * Its promise is what its nodes are built to survive, and every fault of it is demanded: over
-//!   enough seeds each must have happened.
+//! * A run is a function of its seed.
+//! * A scenario's fault budget lists the faults that its nodes must survive. Each of them must
+//!   occur, given enough seeds.
 
 pub mod chaos;
 pub mod coherence;
@@ -29,23 +29,23 @@ use crate::sim::faults::{Coverage, Fault, FaultSet};
 use crate::sim::world::World;
 use std::time::Duration;
 
-/// What is simulated.
+/// A simulation scenario.
 pub struct Scenario {
-    /// What it is called.
+    /// The name that `sim --scenario` takes.
     pub name: &'static str,
-    /// The faults each of which must have happened over enough seeds.
-    pub demands: fn() -> FaultSet,
-    /// What must have been done over enough seeds, of what a run's report counts.
+    /// The faults that must each occur, given enough seeds.
+    pub required_faults: fn() -> FaultSet,
+    /// The report counters that must be nonzero, given enough seeds.
     pub demanded_work: &'static [&'static str],
-    /// What a proof counts, and how much of it there is to be.
+    /// Target counts for a long run.
     pub goals: &'static [(&'static str, u64)],
-    /// How often each of these faults must have happened in a proof, where that is counted too.
+    /// The target count of each required fault in a long run, if there is one.
     pub fault_goal: Option<u64>,
-    /// Makes the world of a seed.
+    /// Builds the world for a seed.
     pub world: fn(u64) -> World,
-    /// How long faults go on.
+    /// Duration of the fault injection phase.
     pub faulty: Duration,
-    /// How long after that everything must have settled.
+    /// Time allowed for settling after faults stop.
     pub settles_within: Duration,
 }
 
@@ -64,29 +64,30 @@ pub const ALL: &[Scenario] = &[
     full::SCENARIO,
 ];
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug, Clone)]
 pub struct Report {
     /// The hash of everything observable.
     pub hash: u64,
-    /// What was violated, if anything.
+    /// The violation found, if any.
     pub violation: Option<Violation>,
-    /// What went wrong how often.
+    /// How often each fault occurred.
     pub coverage: Coverage,
-    /// What was done.
+    /// Counters of the work done.
     pub work: Vec<(&'static str, u64)>,
 }
 
 impl Scenario {
-    /// The scenario of this name.
+    /// Finds a scenario by its name or an alias.
     #[must_use]
     pub fn find(name: &str) -> Option<&'static Scenario> {
+        let name = if name == "storm" { chaos::SCENARIO.name } else { name };
         ALL.iter().find(|scenario| scenario.name == name)
     }
 
-    /// All that a proof counts, and how much of it there is to be.
+    /// All target counts for a long run, including those of faults.
     pub fn all_goals(&self) -> impl Iterator<Item = (String, u64)> {
-        let demanded = (self.demands)();
+        let demanded = (self.required_faults)();
         let faults = self.fault_goal.into_iter().flat_map(move |goal| {
             let faults = Fault::ALL.iter().filter(move |fault| demanded.has(**fault));
             faults.map(move |fault| (format!("{fault:?}"), goal))

@@ -1,38 +1,38 @@
-//! Benchmarks: each measures something of ours and something to compare it with, in one run, so
-//! that a slow or busy machine shows in both.
+//! Benchmarks. Each measures project code and a baseline in the same run, so a slow or busy machine
+//! affects both.
 //!
 //! ```text
 //! bench [NAME]...
 //! ```
 //!
-//! What is simulated is told in virtual time, which is the same everywhere.
-//!
-//! Nothing is asserted: a number that is worse than it should be is for people to see.
+//! Simulated benchmarks report virtual time, which is the same on every machine. Nothing is
+//! asserted.
 
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{Magic, Promise, Volume, open, seal};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
-use outrider_tests::scenario::scale::{Crowd, Took};
+use outrider_tests::scenario::scale::{Scale, Took};
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// A benchmark: its name, and what runs it.
+/// A benchmark's name and function.
 type Bench = (&'static str, fn());
 
-const ALL: &[Bench] = &[("block-open", block_open), (CROWD, crowd)];
+const ALL: &[Bench] = &[("block-open", block_open), (SCALE, scale)];
 /// Takes minutes, so it must be named.
-const CROWD: &str = "crowd";
+const SCALE: &str = "scale";
 
 fn main() -> ExitCode {
-    let wanted: Vec<String> = std::env::args().skip(1).collect();
+    let resolve_alias = |name: String| if name == "crowd" { SCALE.to_owned() } else { name };
+    let wanted: Vec<String> = std::env::args().skip(1).map(resolve_alias).collect();
     if let Some(unknown) = wanted.iter().find(|name| ALL.iter().all(|(known, _)| known != *name)) {
         let known: Vec<_> = ALL.iter().map(|(name, _)| *name).collect();
-        eprintln!("bench: there is no {unknown}; there are: {}", known.join(", "));
+        eprintln!("bench: unknown benchmark {unknown}; available: {}", known.join(", "));
         return ExitCode::FAILURE;
     }
     for (name, bench) in ALL {
-        let by_default = wanted.is_empty() && *name != CROWD;
+        let by_default = wanted.is_empty() && *name != SCALE;
         if by_default || wanted.iter().any(|wanted| wanted == name) {
             println!("{name}");
             bench();
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
 /// Rounds of a measurement; the median counts.
 const ROUNDS: usize = 15;
 
-/// Median time of a round of each of several works that are done in turn.
+/// Runs the workloads in turn, and returns the median round time of each.
 fn medians<const N: usize>(mut works: [&mut dyn FnMut(); N]) -> [Duration; N] {
     let mut times = [const { Vec::new() }; N];
     for _ in 0..ROUNDS {
@@ -60,7 +60,7 @@ fn medians<const N: usize>(mut works: [&mut dyn FnMut(); N]) -> [Duration; N] {
     })
 }
 
-/// Opening blocks, as the cache does with each that it has read.
+/// Block verification, as the cache does it after each read.
 fn block_open() {
     const BLOCKS: usize = 4096;
     const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2 };
@@ -100,19 +100,19 @@ fn block_open() {
 }
 
 /// Two hundred mounts of a simulated cluster with ten thousand locks each, whose leader crashes.
-fn crowd() {
-    let crowd = Crowd { mounts: 200, locks: 10_000 };
+fn scale() {
+    let size = Scale { mounts: 200, locks: 10_000 };
     let start = Instant::now();
-    let took = match crowd.gather(1).run() {
+    let took = match size.gather(1).run() {
         Ok(took) => took,
-        Err(what) => return println!("  it went wrong: {what}"),
+        Err(what) => return println!("  failed: {what}"),
     };
     let Took { granted, gathering, election, welcome, recovery, recovered, server_bytes } = took;
-    println!("  {} mounts with {} locks each, {granted} in all", crowd.mounts, crowd.locks);
+    println!("  {} mounts with {} locks each, {granted} in all", size.mounts, size.locks);
     println!("  memory of a server            {:>10} MiB", server_bytes >> 20);
     println!("  all granted after             {gathering:>14.3?}");
     println!("  another leads after           {election:>14.3?}");
     println!("  all mounts welcomed after     {welcome:>14.3?}");
-    println!("  {recovered} locks recovered after {recovery:>10.3?}, below 5 s wanted");
+    println!("  {recovered} locks recovered after {recovery:>10.3?}");
     println!("  simulated in                  {:>14.3?}", start.elapsed());
 }

@@ -1,15 +1,16 @@
-//! Cuts the power off at every write of small workloads, and recovers.
+//! Cuts the power at every write of small workloads, and checks recovery.
 //!
 //! ```text
-//! crash [--operations N]        all workloads of up to so many operations, and recoveries cut off
-//! crash --acts Append,Fsync     this one
+//! crash [--operations N]        all workloads of up to N operations, and interrupted recoveries
+//! crash --acts Append,Fsync     one workload
 //! ```
 //!
-//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`: all nodes then make this mistake.
+//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`, which activates a mutant in all
+//! nodes.
 //!
 //! # Invariants
 //!
-//! * The exit status is 0 only if nothing was wrong.
+//! * The exit status is 0 only if every check passed.
 
 use clap::Parser;
 use outrider_tests::crash::Bounds;
@@ -17,16 +18,16 @@ use outrider_tests::crash::cuts::Cuts;
 use outrider_tests::crash::workload::{Act, all};
 use std::process::ExitCode;
 
-/// Cuts the power off at every write of small workloads, and recovers.
+/// Cuts the power at every write of small workloads, and checks recovery.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Most operations of a workload.
+    /// Maximum number of operations in a workload.
     #[arg(long, default_value_t = 3)]
     operations: u32,
-    /// Only the workload of these operations.
+    /// Run only the workload of these operations.
     #[arg(long, value_delimiter = ',')]
     acts: Vec<String>,
-    /// Make all nodes make this mistake.
+    /// Activate this mutant in all nodes.
     #[cfg(outrider_mutants)]
     #[arg(long)]
     mutant: Option<String>,

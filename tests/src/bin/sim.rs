@@ -1,24 +1,24 @@
-//! Runs simulated clusters, one seed after the other, and stops at the first that goes wrong.
+//! Runs simulated clusters, seed after seed, and stops at the first failure.
 //!
 //! ```text
 //! sim [--scenario NAME] [--seed FIRST] [--seeds COUNT] [--jobs COUNT] [--twice] [--demand]
 //!     [--trace]
 //! sim --scenario mount --read-back [--seed FIRST] [--seeds COUNT]
 //! sim --scenario NAME --goals
-//! sim --story NAME
+//! sim --script NAME
 //! sim --mutants
 //! ```
 //!
-//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`: a run that then is clean shows
-//! what the checkers would miss. `--mutants` tries all of them, in seeds and in their stories, and
-//! prints what noticed each, after how much work.
+//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`: a clean run then shows a gap in
+//! the checkers. `--mutants` runs every mutant against its random and scripted scenarios, and
+//! prints what caught it, after how much work.
 //!
 //! # Invariants
 //!
-//! * The exit status is 0 only if every run was clean and, with `--demand`, every fault its
-//!   scenario demands has happened, and all that it demands was done.
-//! * Whatever goes wrong, a panic of a node included, the command that replays it is printed.
-//! * A seed is run by one thread, and what comes of it doesn't depend on how many there are.
+//! * The exit status is 0 only if every run was clean and, with `--demand`, all faults and work
+//!   that the scenario requires have occurred.
+//! * Every failure, including a node's panic, prints the command that replays it.
+//! * Each seed runs on one thread, and its result does not depend on the number of threads.
 
 use clap::Parser;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
@@ -33,7 +33,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Simulates clusters under faults.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The scenario; all of them, one after the other, if not given.
+    /// The scenario [default: all, in turn].
     #[arg(long)]
     scenario: Option<String>,
     /// The first seed.
@@ -45,42 +45,42 @@ struct Options {
     /// How many seeds to run at a time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
-    /// Say what a proof of the scenario counts, and how much of it there is to be.
+    /// Print the scenario's target counts for a long run.
     #[arg(long, requires = "scenario")]
     goals: bool,
-    /// Run each seed twice and demand that both runs are the same.
+    /// Run each seed twice and require identical runs.
     #[arg(long)]
     twice: bool,
-    /// Demand that each fault a scenario is built to survive has happened.
+    /// Require that each fault that the scenario must survive has occurred.
     #[arg(long)]
     demand: bool,
-    /// Have the reader in Python read each disk at the end, and compare it with what a mount sees.
-    /// For scenarios with files.
+    /// Read each final disk with the Python reader, and compare with what a mount sees. For
+    /// scenarios with files.
     #[arg(long)]
     read_back: bool,
-    /// Print everything that happens.
+    /// Print every event.
     #[arg(long)]
     trace: bool,
-    /// Tell this story instead.
-    #[arg(long)]
-    story: Option<String>,
-    /// Make all nodes make this mistake.
+    /// Run this scripted scenario instead.
+    #[arg(long, alias = "story")]
+    script: Option<String>,
+    /// Activate this mutant in all nodes.
     #[cfg(outrider_mutants)]
     #[arg(long)]
     mutant: Option<String>,
-    /// Try each mistake until a seed notices it.
+    /// Run each mutant until it is caught.
     #[cfg(outrider_mutants)]
     #[arg(long)]
     mutants: bool,
 }
 
-/// What stands before the work that was done when something went wrong.
+/// Prefix of the line that reports the work done before a failure.
 const WORK_BEFORE: &str = "work: ";
 
-/// What was done in the seeds that have been run.
+/// Work counters, summed over the seeds run so far.
 static WORK: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
 
-/// What a thread of seeds may have on its stack.
+/// Stack size of a worker thread.
 const STACK_BYTES: usize = 32 << 20;
 
 std::thread_local! {
@@ -88,7 +88,7 @@ std::thread_local! {
     static REPLAY: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// The work that says how much it took to find something.
+/// Formats the work done so far, as a measure of how hard a failure was to find.
 fn work_so_far() -> String {
     let work = WORK.lock().map(|work| work.clone()).unwrap_or_default();
     let count = |what| work.get(what).copied().unwrap_or_default();
@@ -119,10 +119,10 @@ fn main() -> ExitCode {
     };
     #[cfg(outrider_mutants)]
     if options.mutants {
-        return hunts::run();
+        return matrix::run();
     }
     #[cfg(outrider_mutants)]
-    if let Err(what) = mistake(&options) {
+    if let Err(what) = activate_mutant(&options) {
         eprintln!("{what}");
         return ExitCode::FAILURE;
     }
@@ -133,8 +133,8 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     name_seeds_of_panics();
-    if let Some(name) = &options.story {
-        return tell(name);
+    if let Some(name) = &options.script {
+        return run_script(name);
     }
     for scenario in scenarios {
         if let Err(what) = run_seeds(scenario, &options) {
@@ -145,9 +145,9 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Has the nodes of this thread make the mistake that is asked for.
+/// Activates the requested mutant on this thread.
 #[cfg(outrider_mutants)]
-fn mistake(options: &Options) -> Result<(), String> {
+fn activate_mutant(options: &Options) -> Result<(), String> {
     use outrider_core::mutant::{Mutant, activate};
     let Some(name) = &options.mutant else { return Ok(()) };
     let named = Mutant::ALL.iter().find(|mutant| format!("{mutant:?}") == *name);
@@ -156,7 +156,7 @@ fn mistake(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Whatever panics, the command that replays its seed is printed.
+/// Installs a panic hook that prints the command that replays the seed.
 fn name_seeds_of_panics() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -168,14 +168,14 @@ fn name_seeds_of_panics() {
     }));
 }
 
-/// Tells a story, and says what a checker found, if anything.
-fn tell(name: &str) -> ExitCode {
-    let Some(story) = scripted::ALL.iter().find(|story| story.name == name) else {
-        let names: Vec<&str> = scripted::ALL.iter().map(|story| story.name).collect();
-        eprintln!("there is no story {name:?}; there are {names:?}");
+/// Runs a scripted scenario, and prints its violation, if any.
+fn run_script(name: &str) -> ExitCode {
+    let Some(script) = scripted::ALL.iter().find(|script| script.name == name) else {
+        let names: Vec<&str> = scripted::ALL.iter().map(|script| script.name).collect();
+        eprintln!("there is no script {name:?}; there are {names:?}");
         return ExitCode::FAILURE;
     };
-    match (story.tell)() {
+    match (script.run)() {
         Ok(()) => ExitCode::SUCCESS,
         Err(violation) => {
             eprintln!("{name}: {violation}");
@@ -184,7 +184,7 @@ fn tell(name: &str) -> ExitCode {
     }
 }
 
-/// What is known of the seeds of a scenario.
+/// Progress and totals of a scenario's seeds.
 struct Seeds {
     next: u64,
     end: u64,
@@ -194,13 +194,13 @@ struct Seeds {
     failure: Option<String>,
 }
 
-/// Runs seeds until there is none left, or one has gone wrong.
+/// Runs seeds until none is left or one has failed.
 fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>) {
     fn lock(seeds: &Mutex<Seeds>) -> MutexGuard<'_, Seeds> {
         seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
     #[cfg(outrider_mutants)]
-    mistake(options).expect("the main thread has made it too");
+    activate_mutant(options).expect("the main thread has checked the name");
     loop {
         let seed = {
             let mut seeds = lock(seeds);
@@ -228,7 +228,7 @@ fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>
     }
 }
 
-/// Runs a scenario's seeds, and prints what was done and what went wrong how often.
+/// Runs a scenario's seeds, and prints the work and fault counters.
 fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), String> {
     let seeds = Mutex::new(Seeds {
         next: options.seed,
@@ -242,7 +242,9 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
         for _ in 0..options.jobs {
             let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
             let run = || run_some(scenario, options, &seeds);
-            thread.spawn_scoped(scope, run).map_err(|error| format!("no thread: {error}"))?;
+            thread
+                .spawn_scoped(scope, run)
+                .map_err(|error| format!("cannot start a thread: {error}"))?;
         }
         Ok(())
     })?;
@@ -263,16 +265,16 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
     let undone = |what: &&&str| work.get(**what).is_none_or(|count| *count == 0);
     let undone: Vec<_> = scenario.demanded_work.iter().filter(undone).collect();
     if options.demand && !undone.is_empty() {
-        return Err(format!("{}: was never done: {undone:?}", scenario.name));
+        return Err(format!("{}: required work never occurred: {undone:?}", scenario.name));
     }
-    let missing = coverage.missing((scenario.demands)());
+    let missing = coverage.missing((scenario.required_faults)());
     if options.demand && !missing.is_empty() {
-        return Err(format!("{}: never happened: {missing:?}", scenario.name));
+        return Err(format!("{}: required faults never occurred: {missing:?}", scenario.name));
     }
     Ok(())
 }
 
-/// Has the disk of a world read by both readers.
+/// Compares what both readers find on a world's disk.
 fn read_back(world: &World) -> Result<Agreed, String> {
     let image = world.disk().image();
     let volume = mount::volume(&image).ok_or("no volume")?;
@@ -304,7 +306,7 @@ fn run_seed(
         agreed.add(read_back(&world).map_err(|what| format!("seed {seed}: {what}\n{replay}"))?);
     }
     if options.twice {
-        // The first world still stands, so that addresses differ between the two.
+        // The first world is still allocated, so addresses differ between the two.
         let again = scenario.run(&mut (scenario.world)(seed));
         if again.hash != report.hash {
             let line = first_difference(scenario, seed);
@@ -318,7 +320,7 @@ fn run_seed(
     Ok((report, agreed))
 }
 
-/// Runs the seed twice more, with text, and says where they part.
+/// Runs the seed twice more with text traces, and returns the first differing lines.
 fn first_difference(scenario: &Scenario, seed: u64) -> String {
     let worlds = [(); 2].map(|()| {
         let mut world = (scenario.world)(seed);
@@ -330,34 +332,34 @@ fn first_difference(scenario: &Scenario, seed: u64) -> String {
     let differ = one.iter().zip(two).find(|(one, two)| one != two);
     match differ {
         Some((one, two)) => format!("\n  {one}\n  {two}"),
-        None => "not so when run again".to_owned(),
+        None => "not reproducible".to_owned(),
     }
 }
 
-/// Mistakes, each tried in processes of its own: some end in a panic, and some don't end.
+/// Runs the mutation matrix. Each mutant gets its own processes, because some panic or hang.
 #[cfg(outrider_mutants)]
-mod hunts {
+mod matrix {
     use super::WORK_BEFORE;
     use outrider_core::mutant::Mutant;
     use outrider_tests::scenario::Scenario;
-    use outrider_tests::scenario::mutation_matrix::{Hunt, Told, hunt};
+    use outrider_tests::scenario::mutation_matrix::{Detector, Detectors, detectors};
     use std::io::Read;
     use std::process::{Command, ExitCode, Stdio};
     use std::sync::Mutex;
     use std::time::{Duration, Instant};
 
-    /// Mistakes that are tried at a time.
+    /// Mutants run in parallel.
     const WORKERS: usize = 2;
-    /// How long one may take to be noticed.
-    const PATIENCE: Duration = Duration::from_secs(900);
+    /// Time allowed for catching one mutant.
+    const TIMEOUT: Duration = Duration::from_secs(900);
 
-    /// What stands where something should have been found.
-    const NOT_NOTICED: &str = "NOT NOTICED";
+    /// Printed for a mutant that survived.
+    const NOT_CAUGHT: &str = "NOT CAUGHT";
 
-    /// What came of one: lines to print, and whether it was noticed.
+    /// One mutant's output lines, and whether it was caught.
     type Row = (Vec<String>, bool);
 
-    /// The next one to try, and what came of those before whose turn to be printed has not come.
+    /// The next mutant to run, and the results that wait to be printed in order.
     struct Progress {
         next: usize,
         printed: usize,
@@ -365,7 +367,7 @@ mod hunts {
         missed: u32,
     }
 
-    /// Tries them all; says what noticed each.
+    /// Runs all mutants, and prints what caught each.
     pub(super) fn run() -> ExitCode {
         let rows = Mutant::ALL.iter().map(|_| None).collect();
         let progress = Mutex::new(Progress { next: 0, printed: 0, rows, missed: 0 });
@@ -377,7 +379,7 @@ mod hunts {
         match progress.into_inner().map_or(1, |progress| progress.missed) {
             0 => ExitCode::SUCCESS,
             missed => {
-                eprintln!("{missed} mistakes were not noticed as they should be");
+                eprintln!("{missed} mutants were not caught");
                 ExitCode::FAILURE
             }
         }
@@ -405,39 +407,39 @@ mod hunts {
 
     fn try_one(mutant: Mutant) -> Row {
         let name = format!("{mutant:?}");
-        let Hunt { seeds, told } = hunt(mutant);
-        let (mut lines, mut noticed) = (Vec::new(), true);
+        let Detectors { seeds, test } = detectors(mutant);
+        let (mut lines, mut caught) = (Vec::new(), true);
         match seeds {
             None => lines
                 .push(format!("{name:<24}seeds: none, see tests/src/scenario/mutation_matrix.rs")),
             Some((scenario, seeds)) => {
                 let (found, others) = search(&name, scenario, seeds);
-                noticed &= found.is_some();
-                let said = found.unwrap_or_else(|| NOT_NOTICED.to_owned());
+                caught &= found.is_some();
+                let output = found.unwrap_or_else(|| NOT_CAUGHT.to_owned());
                 let but = match others.is_empty() {
                     true => String::new(),
-                    false => format!("; it isn't what goes wrong in {others:?}"),
+                    false => format!("; seeds {others:?} also fail without it"),
                 };
-                lines.push(format!("{name:<24}seeds: {} of {seeds}: {said}{but}", scenario.name));
+                lines.push(format!("{name:<24}seeds: {} of {seeds}: {output}{but}", scenario.name));
             }
         }
-        let (story, said) = match told {
-            Told::Core(test) => (test, "(a test of the core)".to_owned()),
-            Told::Test(test) => (test, "(a test of this package, run beside this)".to_owned()),
-            Told::Story(story) => {
-                let arguments = ["--story", story.name];
-                let found = found(&name, &arguments, &format!("{}: ", story.name));
+        let (script, output) = match test {
+            Detector::Core(test) => (test, "(core test)".to_owned()),
+            Detector::Test(test) => (test, "(test of this package, run separately)".to_owned()),
+            Detector::Script(script) => {
+                let arguments = ["--script", script.name];
+                let found = found(&name, &arguments, &format!("{}: ", script.name));
                 let found = found.filter(|_| is_clean(&arguments));
-                noticed &= found.is_some();
-                (story.name, found.map_or(NOT_NOTICED.to_owned(), |found| found.said))
+                caught &= found.is_some();
+                (script.name, found.map_or(NOT_CAUGHT.to_owned(), |found| found.output))
             }
         };
-        lines.push(format!("{:<24}story: {story}: {said}", ""));
-        (lines, noticed)
+        lines.push(format!("{:<24}script: {script}: {output}", ""));
+        (lines, caught)
     }
 
-    /// What noticed the mistake, of the first so many seeds: one that goes wrong without it says
-    /// nothing. Those that do are named.
+    /// Searches the first `seeds` seeds for one that catches the mutant. Seeds that also fail
+    /// without the mutant do not count, and are returned separately.
     fn search(mutant: &str, scenario: &Scenario, seeds: u64) -> (Option<String>, Vec<u64>) {
         let (mut first, mut others) = (0, Vec::new());
         while first < seeds {
@@ -445,10 +447,10 @@ mod hunts {
             let arguments =
                 ["--scenario", scenario.name, "--seed", &range[0], "--seeds", &range[1]];
             let found = found(mutant, &arguments, &format!("{} seed ", scenario.name));
-            let Some(Found { seed: Some(seed), said }) = found else { break };
+            let Some(Found { seed: Some(seed), output }) = found else { break };
             let number = seed.to_string();
             if is_clean(&["--scenario", scenario.name, "--seed", &number]) {
-                return (Some(said), others);
+                return (Some(output), others);
             }
             others.push(seed);
             first = seed + 1;
@@ -456,7 +458,7 @@ mod hunts {
         (None, others)
     }
 
-    /// Whether nothing goes wrong there without a mistake.
+    /// Whether this run passes without a mutant.
     fn is_clean(arguments: &[&str]) -> bool {
         let Ok(program) = std::env::current_exe() else { return false };
         let mut command = Command::new(program);
@@ -464,15 +466,16 @@ mod hunts {
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// What a process has found.
+    /// A failure that a child process reported.
     struct Found {
-        /// In which seed, if there was one.
+        /// The failing seed, if any.
         seed: Option<u64>,
-        /// What, and after how much work.
-        said: String,
+        /// The violation, and the work done before it.
+        output: String,
     }
 
-    /// As what a process noticed the mistake, if it did. A violation stands behind `before`.
+    /// Runs a child process with the mutant, and returns its failure. `before` is the prefix of a
+    /// violation's line.
     fn found(mutant: &str, arguments: &[&str], before: &str) -> Option<Found> {
         let mut child = Command::new(std::env::current_exe().ok()?)
             .args(["--mutant", mutant])
@@ -481,7 +484,7 @@ mod hunts {
             .stderr(Stdio::piped())
             .spawn()
             .ok()?;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         let status = loop {
             match child.try_wait().ok()? {
                 Some(status) => break status,
@@ -492,22 +495,22 @@ mod hunts {
                 None => std::thread::sleep(Duration::from_millis(20)),
             }
         };
-        let mut said = String::new();
-        child.stderr.take()?.read_to_string(&mut said).ok()?;
+        let mut output = String::new();
+        child.stderr.take()?.read_to_string(&mut output).ok()?;
         if status.success() {
             return None;
         }
-        let work = said.lines().find_map(|line| line.strip_prefix(WORK_BEFORE));
-        let seed = said.lines().find_map(|line| Some(line.split_once("--seed ")?.1));
+        let work = output.lines().find_map(|line| line.strip_prefix(WORK_BEFORE));
+        let seed = output.lines().find_map(|line| Some(line.split_once("--seed ")?.1));
         let seed = seed.and_then(|seed| seed.split(' ').next()?.parse().ok());
-        // A panic says where it happened in one line, and why in the next.
-        let panic = || said.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
-        let what = said.lines().find_map(|line| line.strip_prefix(before)).or_else(panic)?;
+        // A panic prints its location on one line and its message on the next.
+        let panic = || output.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
+        let what = output.lines().find_map(|line| line.strip_prefix(before)).or_else(panic)?;
         let of_seed = what.split_once(": ").filter(|(seed, _)| seed.parse::<u64>().is_ok());
         let what: String = of_seed.map_or(what, |of_seed| of_seed.1).chars().take(120).collect();
         let number = seed.map(|seed: u64| format!("seed {seed}"));
         let parts = [number.as_deref(), work, Some(&what)];
-        let said = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
-        Some(Found { seed, said })
+        let output = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        Some(Found { seed, output })
     }
 }

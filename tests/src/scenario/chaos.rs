@@ -1,17 +1,14 @@
-//! The machines of the scenario of servers, in bad weather: leaders are stopped with their writes
-//! under way, killed, cut off and told to stop one after the other, mounts are stopped until they
-//! are evicted, or all come at once, and who was evicted is fenced, if that succeeds.
+//! The `server` scenario under heavy, targeted faults. Successive leaders are paused with writes in
+//! flight, killed, partitioned and shut down. Mounts are paused until they are evicted, or all
+//! restart at once. Evicted mounts are fenced, which may fail.
 //!
 //! # Invariants
 //!
-//! * What befalls machines stays within what the promise allows.
-//! * A fence tells of success only when it is so: nothing of the machine gets to the device any
-//!   more before it is started anew, as another client. Everything else that comes of it proves
-//!   nothing: it fails, having cut the machine off or not, or nobody hears of it any more.
-//! * How many machines there are, how long anything lasts, what befalls them how often, and how
-//!   much room servers have is drawn anew for each seed.
-//!
-//! What this module deliberately doesn't know: what servers make of it. The checkers look at that.
+//! * Injected faults stay within the fault budget.
+//! * A fence reports success only if no I/O of the host reaches the device until it restarts as a
+//!   new client. Any other outcome proves nothing: a fence may fail with or without having fenced
+//!   the host, or never report.
+//! * Each seed draws the number of hosts, the timeouts, the fault rates and the servers' limits.
 
 mod fences;
 
@@ -35,8 +32,8 @@ use std::time::Duration;
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
-    name: "storm",
-    demands,
+    name: "chaos",
+    required_faults,
     demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, SUCCEEDED, FAILED, LATE],
     goals: &[
         ("failovers", 100_000),
@@ -55,7 +52,7 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE.saturating_mul(4),
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     FaultSet::harmless()
 }
 
@@ -63,7 +60,7 @@ fn world(seed: u64) -> World {
     let root = Rng::new(seed);
     let mut rng = root.fork("storm");
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: rng.within(3..=5) as u32,
         ..Promise::nothing()
     };
@@ -77,7 +74,7 @@ fn world(seed: u64) -> World {
         rest: MILLI * rng.within(10..=60) as u32,
         data_blocks: rng.within(1..=10),
     };
-    // What a node has under way when it stands still is to land after it has gone on.
+    // Writes in flight at a pause should land after the node resumes.
     let atlas = Atlas::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
     let world = World::with_atlas(&root, atlas, server::formatted(&server::volume()));
     let (mut world, log) = server::populate(world, &setting);
@@ -87,7 +84,7 @@ fn world(seed: u64) -> World {
     world
 }
 
-/// What has befallen the machines.
+/// Counts of the injected faults.
 #[derive(Debug, Default)]
 struct Seen(BTreeMap<&'static str, u64>);
 
@@ -97,12 +94,12 @@ impl Seen {
     }
 }
 
-/// Reports it.
+/// A checker that only reports the counts.
 struct Weather(Rc<RefCell<Seen>>);
 
 impl Checker for Weather {
     fn name(&self) -> &'static str {
-        "weather"
+        "chaos"
     }
 
     fn work(&self) -> Vec<(&'static str, u64)> {
@@ -110,62 +107,62 @@ impl Checker for Weather {
     }
 }
 
-/// What may befall machines.
+/// The kinds of injected faults.
 #[derive(Debug, Clone, Copy)]
 enum Kind {
-    /// The leader stands still past its lease, with writes under way.
+    /// The leader is paused past its lease, with writes in flight.
     LeaderPaused,
-    /// Any voter does.
+    /// A random voter is paused likewise.
     VoterPaused,
-    /// A mount stands still, past its lease or until it is evicted, with writes under way.
+    /// A mount is paused past its lease or until it is evicted, with writes in flight.
     MountPaused,
-    /// The leader crashes with writes under way.
+    /// The leader crashes with writes in flight.
     LeaderKilled,
-    /// A mount does.
+    /// A mount crashes with writes in flight.
     MountKilled,
     /// The leader loses its disk, not its network.
     LeaderWithoutDisk,
     /// The leader loses its network, in one direction or both, and not its disk.
     LeaderWithoutNet,
-    /// The leader is told to stop.
+    /// The leader is shut down.
     HandOver,
     /// All mounts crash, and come back at once.
     AllMountsKilled,
 }
 
 impl Kind {
-    /// Each, what it is called in reports, and how often it happens beside others.
+    /// Each kind, its label in reports, and its weight.
     const ALL: [(Kind, &'static str, u64); 9] = [
-        (Kind::LeaderPaused, "storm: leader paused", 8),
-        (Kind::VoterPaused, "storm: voter paused", 3),
-        (Kind::MountPaused, "storm: mount paused", 5),
-        (Kind::LeaderKilled, "storm: leader killed", 2),
-        (Kind::MountKilled, "storm: mount killed", 1),
-        (Kind::LeaderWithoutDisk, "storm: leader's disk cut", 1),
-        (Kind::LeaderWithoutNet, "storm: leader's net cut", 1),
-        (Kind::HandOver, "storm: leader told to stop", 1),
-        (Kind::AllMountsKilled, "storm: all mounts killed", 1),
+        (Kind::LeaderPaused, "chaos: leader paused", 8),
+        (Kind::VoterPaused, "chaos: voter paused", 3),
+        (Kind::MountPaused, "chaos: mount paused", 5),
+        (Kind::LeaderKilled, "chaos: leader killed", 2),
+        (Kind::MountKilled, "chaos: mount killed", 1),
+        (Kind::LeaderWithoutDisk, "chaos: leader's disk cut", 1),
+        (Kind::LeaderWithoutNet, "chaos: leader's net cut", 1),
+        (Kind::HandOver, "chaos: leader shut down", 1),
+        (Kind::AllMountsKilled, "chaos: all mounts killed", 1),
     ];
 }
 
-/// How often the storm looks at its machines.
+/// The workload's tick interval.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// The storm.
+/// The workload that injects the faults.
 struct Storm {
     rng: Rng,
     seen: Rc<RefCell<Seen>>,
     fences: Fences,
     recovery: Duration,
     mounts: u16,
-    /// Each kind once for each time that it happens beside others.
+    /// Each kind, repeated according to its weight.
     kinds: Vec<(Kind, &'static str)>,
-    /// The longest time between two blows.
+    /// The longest interval between two faults, in milliseconds.
     pace: u64,
-    blow_at: Time,
-    /// Nobody is left standing still for longer.
-    patience: Duration,
-    /// Machines that are to be started anew, if they haven't been.
+    inject_at: Time,
+    /// A paused host is resumed after this long.
+    pause_max: Duration,
+    /// Pending restarts: when, which host, and its boot count when it was scheduled.
     restarts: Vec<(Time, HostId, u32)>,
 }
 
@@ -177,10 +174,10 @@ impl Storm {
             kinds.extend((0..times).map(|_| (kind, name)));
         }
         let pace = rng.within(200..=1_500);
-        let patience = MILLI * rng.within(4_000..=12_000) as u32;
+        let pause_max = MILLI * rng.within(4_000..=12_000) as u32;
         let Setting { recovery, mounts, .. } = *setting;
-        let (blow_at, restarts) = (Time(0), Vec::new());
-        Storm { rng, seen, fences, recovery, mounts, kinds, pace, blow_at, patience, restarts }
+        let (inject_at, restarts) = (Time(0), Vec::new());
+        Storm { rng, seen, fences, recovery, mounts, kinds, pace, inject_at, pause_max, restarts }
     }
 
     fn millis(&mut self, range: RangeInclusive<u64>) -> Duration {
@@ -191,7 +188,7 @@ impl Storm {
         (SERVERS..SERVERS + self.mounts).map(HostId)
     }
 
-    /// Some mount: rather one that merges something for the others.
+    /// Picks a mount, preferably one that is compacting.
     fn mount(&mut self, world: &World) -> HostId {
         let is_merging = |host: &HostId| world.guest(*host).is_some_and(Mount::is_merging);
         let merging = self.mounts().find(is_merging);
@@ -207,7 +204,7 @@ impl Storm {
         }
     }
 
-    /// Lets one thing befall a machine, if that may be. Whether it did.
+    /// Injects one fault, if the budget allows it. Returns whether it did.
     fn blow(&mut self, world: &mut World) -> bool {
         let Some(&(kind, name)) = self.rng.pick(&self.kinds) else { return false };
         let host = match kind {
@@ -260,7 +257,7 @@ impl Storm {
         self.restarts.push((world.now().plus(how_long), host, world.boots(host)));
     }
 
-    /// Lets nothing through between a leader and some or all mounts, in some direction.
+    /// Blocks traffic between a leader and some or all mounts, in one direction or both.
     fn cut_net(&mut self, world: &mut World, leader: HostId) {
         let how_long = self.millis(500..=8_000);
         let (to, from, all) = (self.rng.below(3), self.rng.below(3), self.rng.below(2) == 0);
@@ -277,7 +274,7 @@ impl Storm {
         }
     }
 
-    /// What operators do: they start anew what has stopped, and let go on what stands still.
+    /// Acts as an operator: restarts stopped hosts and resumes paused ones.
     fn operate(&mut self, world: &mut World) {
         let now = world.now();
         let due = |restart: &(Time, HostId, u32)| restart.0 <= now;
@@ -293,7 +290,7 @@ impl Storm {
                 world.guest::<Server<'static>>(host).is_none()
                     && world.guest::<Mount>(host).is_none()
             };
-            if world.paused_for(host).is_some_and(|paused| paused > self.patience) {
+            if world.paused_for(host).is_some_and(|paused| paused > self.pause_max) {
                 world.resume(host);
             } else if is_down() && self.rng.below(40) == 0 {
                 world.boot(host);
@@ -306,20 +303,20 @@ impl Workload for Storm {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         self.operate(world);
         self.fences.step(world, &mut self.rng);
-        while let Some((host, boots)) = self.fences.poll_cut_off() {
+        while let Some((host, boots)) = self.fences.poll_fenced() {
             let at = world.now().plus(self.millis(100..=5_000));
             self.restarts.push((at, host, boots));
         }
-        let is_due = !world.atlas().has_stopped() && self.blow_at <= world.now();
+        let is_due = !world.atlas().has_stopped() && self.inject_at <= world.now();
         if is_due && self.blow(world) {
             let pace = self.pace;
-            self.blow_at = world.now().plus(self.millis(pace / 8..=pace));
+            self.inject_at = world.now().plus(self.millis(pace / 8..=pace));
         }
         Some(EVERY)
     }
 }
 
-/// The server that serves, if one does and runs.
+/// The leader, if there is one and it is running.
 fn leader(world: &World) -> Option<HostId> {
     let mut servers = (0..SERVERS).map(HostId);
     servers.find(|host| {

@@ -46,7 +46,7 @@ const RECALLS: &str = "kernel caches recalled";
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "coherence",
-    demands: || FaultSet::NONE,
+    required_faults: || FaultSet::NONE,
     demanded_work: &[CACHE_HITS, STALLS, RECALLS],
     goals: &[(STALLS, 100_000), (RECALLS, 100_000)],
     fault_goal: None,
@@ -84,7 +84,7 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 
 fn world(seed: u64) -> World {
     let mut limits = MountLimits::small();
-    // Entries are cached again soon, although they had to be recalled.
+    // Entries are cached again soon after an invalidation.
     (limits.locks.valid, limits.locks.calm_max) = (TIMING.lease / 10, CALM);
     let mut world = mount::calm(seed, HOSTS, limits);
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));

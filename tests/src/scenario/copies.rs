@@ -1,15 +1,13 @@
-//! A volume in use, and a copy of it on the same network, with a server and a mount of its own, and
-//! with the same key, the same numbers and the same addresses. The copy is made anew now and then.
+//! A volume in use, and a copy of it on the same network with its own server and mount. The copy
+//! has the same key, ids and addresses, and is refreshed from time to time.
 //!
-//! At the addresses that the copy names the original's servers are heard, so its own is found by
-//! nobody.
+//! The addresses in the copy's super block lead to the original's servers, so no mount finds the
+//! copy's server.
 //!
 //! # Invariants
 //!
-//! * No mount of the copy is ever served, and each finds out that it has a copy.
-//! * No mount of the original takes its device for a copy, whatever befalls it.
-//!
-//! What this module deliberately doesn't know: how they tell the two apart.
+//! * No mount of the copy is ever served, and each detects that its device is a copy.
+//! * No mount of the original mistakes its device for a copy, under any fault.
 
 use crate::check::Checker;
 use crate::check::volume::Volumes;
@@ -27,16 +25,16 @@ const SERVERS: u16 = 2;
 const BLOCKS: u64 = 1 << 14;
 /// Mounts of the original.
 const MOUNTS: [HostId; 2] = [HostId(SERVERS), HostId(SERVERS + 1)];
-/// The copy's.
+/// The mount of the copy.
 const STRAY: HostId = HostId(SERVERS + 2);
 
-/// Mounts of copies that have found out.
+/// Counter label: mounts that detected a copy.
 const FOUND_OUT: &str = "copies found out";
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "copies",
-    demands,
+    required_faults,
     demanded_work: &[FOUND_OUT],
     goals: &[(FOUND_OUT, 10_000)],
     fault_goal: None,
@@ -45,7 +43,7 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE.saturating_mul(6),
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     FaultSet::of(&[
         Fault::DiskCopied,
         Fault::DiskReorder,
@@ -62,7 +60,7 @@ fn demands() -> FaultSet {
 
 fn world(seed: u64) -> World {
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 3,
         blocks_damaged_max: 0,
         damageable: 0..0,
@@ -91,7 +89,7 @@ fn mount(world: &World, host: HostId) -> Option<(MountState, Option<Refusal>)> {
     world.guest::<Platform>(host).map(|at| (at.mount.state(), at.mount.refusal()))
 }
 
-/// Starts mounts anew that have ended: those of the copy as long as something goes wrong.
+/// Restarts evicted mounts, and refused ones while faults are injected.
 struct Operator;
 
 impl Workload for Operator {
@@ -111,10 +109,10 @@ impl Workload for Operator {
     }
 }
 
-/// Looks at which mounts are served.
+/// Checks which mounts are served.
 #[derive(Default)]
 struct Copies {
-    /// Boots in which a mount of the copy has found out.
+    /// Boots in which the copy's mount detected the copy.
     found_out: std::collections::BTreeSet<u32>,
 }
 
@@ -131,7 +129,7 @@ impl Checker for Copies {
             Some((MountState::Joining, _)) | None => {}
             Some(other) if host == STRAY => return Err(format!("the copy's mount is {other:?}")),
             Some((MountState::Refused, why)) => {
-                return Err(format!("the original's mount {host} has given up: {why:?}"));
+                return Err(format!("the original's mount {host} was refused: {why:?}"));
             }
             Some(_) => {}
         }

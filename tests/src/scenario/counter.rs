@@ -1,17 +1,16 @@
-//! A replicated counter: each machine counts to a goal, durably, and tells all others how far it
-//! is.
+//! A replicated counter: each host counts durably to a goal, and announces its count to all others.
 //!
-//! It exists to prove the simulator, so it uses everything a node has: in-place writes that a
-//! zombie must not undo, flushes before anything is announced, streams that are dialled again,
-//! timers, restarts from nothing but the disk.
+//! It tests the simulator, so it uses everything that a node has: in-place writes that a late write
+//! must not undo, flushes before announcements, reconnecting streams, timers, and restarts from the
+//! disk alone.
 //!
 //! # Invariants
 //!
-//! * A count is announced when it is durable. A new life makes durable what it has found before it
-//!   announces it: its former life may not have come to the flush.
-//! * Each life writes two pairs of blocks of its own in turn, so a late write of a former life can
-//!   only hit blocks that nobody relies on.
-//! * Frames of one stream are numbered. A gap is a broken promise of the network.
+//! * A count is announced only when it is durable. After a boot, the count found on disk is made
+//!   durable first: the previous boot may have crashed before its flush.
+//! * Each boot alternates between two pairs of blocks of its own, so a late write of an earlier
+//!   boot hits only blocks that are no longer needed.
+//! * Frames of one stream are numbered. A gap means that the network broke its contract.
 //!
 //! ```text
 //! Reading --all read--> Writing --completed--> Flushing --completed--> Idle --timer--> Writing
@@ -41,7 +40,7 @@ const HOSTS: usize = 3;
 const PORT: u16 = 7000;
 /// How far each machine counts.
 pub const GOAL: u64 = 200;
-/// Lives of one machine whose late writes may still be under way.
+/// Boots of one host whose late writes may still be in flight.
 const LIVES: u64 = 256;
 /// Copies of each count, written at once.
 const COPIES: u64 = 2;
@@ -51,7 +50,7 @@ const FRAME_BYTES: usize = 4 + 8 + 8 * HOSTS;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "counter",
-    demands,
+    required_faults,
     demanded_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
@@ -60,16 +59,16 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE,
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     let damage = [
         Fault::DiskRot,
         Fault::DiskRotOnce,
         Fault::DiskMisdirectedRead,
         Fault::DiskMisdirectedWrite,
         Fault::DiskBadBlock,
-        // Nobody reads what another machine writes.
+        // No host reads what another writes.
         Fault::DiskTornRead,
-        // Nothing here is to tell a copy from its original.
+        // Nothing here distinguishes a copy from its original.
         Fault::DiskCopied,
     ];
     FaultSet::ALL.without(FaultSet::of(&damage))
@@ -77,7 +76,7 @@ fn demands() -> FaultSet {
 
 fn world(seed: u64) -> World {
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 2,
         blocks_damaged_max: 0,
         damageable: 0..0,
@@ -131,7 +130,7 @@ impl Program for Counting {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Looking for the newest former life that has left a count.
+    /// Searching for the latest earlier boot that left a count.
     Reading {
         life: u64,
         slot: u64,
@@ -142,7 +141,7 @@ enum Phase {
     Idle,
 }
 
-/// The way to a machine that this one dials.
+/// The state of an outgoing connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
     Down { dial_at: Instant },
@@ -185,13 +184,13 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// How far it knows each machine to be, once it knows how far it is itself.
+    /// The last known count of each host, once this host has recovered its own.
     #[must_use]
     pub fn known(&self) -> Option<&[u64]> {
         (self.known[self.me] > 0).then_some(&self.known)
     }
 
-    /// What the platform has done that it must not.
+    /// The platform's violation of its contract, if any.
     #[must_use]
     pub fn broken(&self) -> Option<&str> {
         self.broken.as_deref()
@@ -203,7 +202,7 @@ impl Counter {
         self.garbled
     }
 
-    /// Where the copies of a life's even or odd counts stand.
+    /// The blocks that hold the copies of a boot's even or odd counts.
     fn copies(&self, life: u64, slot: u64) -> Range<u64> {
         let first = self.me as u64 * AREA_BLOCKS + COPIES * (2 * (life % LIVES) + slot);
         first..first + COPIES
@@ -214,7 +213,7 @@ impl Counter {
         self.actions.push_back(Action::Block(BlockRequest { tag: Tag(0), op }));
     }
 
-    /// Starts what the phase wants from the disk.
+    /// Starts the disk I/O of the current phase.
     fn start_io(&mut self) {
         match self.phase {
             Phase::Reading { life: 0, best, .. } => {
@@ -267,7 +266,7 @@ impl Counter {
         self.start_io();
     }
 
-    /// What follows a phase all of whose requests succeeded.
+    /// The next phase, after all requests of this one have succeeded.
     fn next_phase(&mut self) -> Phase {
         match self.phase {
             Phase::Reading { life, slot: 0, best } => Phase::Reading { life, slot: 1, best },

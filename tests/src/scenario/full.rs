@@ -56,7 +56,7 @@ const FRAGMENT_BLOCKS: u64 = 8;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "full",
-    demands: || FaultSet::NONE,
+    required_faults: || FaultSet::NONE,
     demanded_work: &[ENTRIES],
     goals: &[(ENTRIES, 1_000_000)],
     fault_goal: None,

@@ -1,10 +1,8 @@
-//! A client's way to whoever leads: it watches the voters' blocks, dials, and greets.
+//! A test client's connection to the leader: it reads the quorum blocks, connects, and greets.
 //!
 //! # Invariants
 //!
 //! * There is at most one connection or attempt at a time.
-//!
-//! What this module deliberately doesn't know: what is asked, and what an eviction means.
 
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
@@ -29,14 +27,14 @@ pub(super) struct Caller {
     watcher: Watcher<'static>,
     stream: Option<StreamId>,
     attempt: Option<u32>,
-    /// Whom the last attempt was for.
+    /// The leader's term at the last attempt.
     tried: Term,
     attempts_ever: u32,
     dial_at: Instant,
 }
 
 impl Caller {
-    /// The connection of a mount with this nonce, or of a guest, on this machine.
+    /// Carves the connection of a mount or an admin client.
     pub(super) fn carve(
         arena: &mut Arena<'static>,
         limits: &ClientSessionLimits,
@@ -69,7 +67,7 @@ impl Caller {
         }
     }
 
-    /// Whether it has not been welcomed by anybody yet, and somebody is about to.
+    /// Whether its first greeting is in progress.
     pub(super) fn is_greeting(&self) -> bool {
         self.stream.is_some() && !self.session.is_up() && self.session.client().is_none()
     }
@@ -79,7 +77,7 @@ impl Caller {
         self.stream.is_some() || self.attempt.is_some()
     }
 
-    /// Takes what the network and the watcher's reads bring.
+    /// Handles a network event or a completed read of a quorum block.
     pub(super) fn handle(
         &mut self,
         now: Instant,
@@ -114,7 +112,7 @@ impl Caller {
         }
     }
 
-    /// Closes what is over. Whether a leader has said that this client is evicted.
+    /// Closes ended streams. Returns whether a leader has reported this client as evicted.
     pub(super) fn step(&mut self, now: Instant, actions: &mut VecDeque<Action<'static>>) -> bool {
         self.session.step(now);
         let mut evicted = false;
@@ -127,8 +125,8 @@ impl Caller {
         evicted
     }
 
-    /// Dials whoever leads, if there is nothing yet and it is time. An attempt at one who leads no
-    /// more is given up.
+    /// Connects to the leader if there is no connection and the backoff has passed. Abandons an
+    /// attempt to reach a deposed leader.
     pub(super) fn dial(&mut self, now: Instant, actions: &mut VecDeque<Action<'static>>) {
         if self.watcher.leader().is_some_and(|leader| leader.term > self.tried) {
             self.attempt = None;
@@ -147,14 +145,14 @@ impl Caller {
         }
     }
 
-    /// Gives out the watcher's reads.
+    /// Queues the reads of the quorum blocks.
     pub(super) fn poll_requests(&mut self, now: Instant, actions: &mut VecDeque<Action<'static>>) {
         while let Some(request) = self.watcher.poll_request(now) {
             actions.push_back(Action::Block(request));
         }
     }
 
-    /// When something is due.
+    /// The next deadline.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let dial = (!self.is_dialing()).then_some(self.dial_at);
         let times = [dial, self.session.poll_timeout(), self.watcher.poll_timeout()];

@@ -1,8 +1,8 @@
-//! Metadata servers and mounts, whose users make calls: some to the mounts, and some to a kernel
-//! between.
+//! Metadata servers and real mounts. Some users call the mounts directly, others through a model
+//! kernel.
 //!
-//! What a crashed voter may still write is bounded as in the scenario of servers, and what a
-//! crashed mount may by the lifetime that servers are told.
+//! Late writes of a crashed voter are bounded as in the `server` scenario, and those of a crashed
+//! mount by the servers' I/O lifetime.
 
 use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, Compactions, EVICTED, LOST};
 use crate::check::feed::{self, Feeds};
@@ -57,12 +57,12 @@ pub const BLOCKS: u64 = 1 << 16;
 const PORT: u16 = 7000;
 /// All addresses of a machine.
 const EVERYWHERE: Endpoint = Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: PORT };
-/// Clients whose record may be there at once: a mount that crashes leaves one behind.
+/// The most client records at once. A mount that crashes leaves its record.
 pub const CLIENTS: u16 = 100;
 const SERVERS: u16 = 2;
 const MOUNTS: u16 = 3;
 
-/// Mounts are evicted within the time that faults go on.
+/// Short enough for evictions to happen during the fault phase.
 const TIMING: ServerTiming = ServerTiming {
     recovery: Duration::from_secs(10),
     io_lifetime: Duration::from_secs(12),
@@ -72,13 +72,13 @@ const TIMING: ServerTiming = ServerTiming {
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "mount",
-    demands,
+    required_faults,
     demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, ABANDONED],
     goals: &[
         ("operations compared", 10_000_000),
         ("rounds linearizable", 10_000),
         ("rounds cut short", 1_000),
-        ("free names told by traces", 10_000),
+        ("evicted-name filter hits", 10_000),
         ("mounts asked for spare blocks", 10_000),
     ],
     fault_goal: None,
@@ -87,13 +87,13 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE.saturating_mul(6),
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     FaultSet::harmless()
 }
 
 fn world(seed: u64) -> World {
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 3,
         blocks_damaged_max: 0,
         damageable: 0..0,
@@ -102,7 +102,7 @@ fn world(seed: u64) -> World {
     populate(World::new(seed, promise, image), seed, volume, false)
 }
 
-/// The same machines, and nothing fails.
+/// The same hosts without faults.
 #[must_use]
 pub fn fair_weather(seed: u64) -> World {
     let (image, volume) = formatted(SERVERS);
@@ -116,15 +116,15 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     }
     let mut limits = MountLimits::small();
     if !strict && Rng::new(seed).fork("limits").below(4) == 0 {
-        // Each lock that is left goes back at once, and messages about locks wait for each other.
+        // Idle locks are released at once, and lock messages queue up.
         (limits.locks.idle, limits.session.session.asks_max) = (1, 2);
     }
-    if Rng::new(seed).fork("beliefs").below(2) == 0 {
+    if Rng::new(seed).fork("kernel cache").below(2) == 0 {
         limits.locks.valid = platform::TIMING.lease / 10;
-        // Then names are told again although they had to be recalled.
+        // Names are cached again soon after an invalidation.
         limits.locks.calm_max = CALM;
     }
-    // None, one that is full all the time, and one as it is usual.
+    // No journal, one that is always full, or one of the usual size.
     limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
     let forgets = !strict && Rng::new(seed).fork("memory").below(2) == 0;
     let mounts = (0..MOUNTS)
@@ -132,24 +132,24 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     let mounts: Vec<HostId> = mounts.collect();
     let log = Rc::new(RefCell::new(Log::new(strict)));
     let rng = Rng::new(seed).fork("users");
-    let told = Rc::new(RefCell::new(feed::Log::default()));
+    let feed_log = Rc::new(RefCell::new(feed::Log::default()));
     let users = Users::new(mounts.iter().copied(), rng, Rc::clone(&log));
-    let users = Readers::beside(users, &mounts, Rc::clone(&told));
+    let users = Readers::beside(users, &mounts, Rc::clone(&feed_log));
     world.add_checker(Mounts::new(log));
     world.add_checker(Compactions::default());
-    world.add_checker(Feeds::new(told));
+    world.add_checker(Feeds::new(feed_log));
     world.add_checker(Volumes::new(volume));
     let seen = Rc::new(RefCell::new(Seen::default()));
     let rng = Rng::new(seed).fork("applications");
     let mishaps = if strict { Mishaps::SIGNALS } else { Mishaps::SOME };
     let applications = Applications::new(mounts.into_iter(), rng, mishaps, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
-    let crowd = Crowd::new(vec![Box::new(users), Box::new(applications)]);
+    let workloads = Crowd::new(vec![Box::new(users), Box::new(applications)]);
     match strict {
-        true => world.set_workload(crowd),
+        true => world.set_workload(workloads),
         false => {
             let rng = Rng::new(seed).fork("vanishing");
-            world.set_workload(Vanishing::beside(crowd, rng));
+            world.set_workload(Vanishing::beside(workloads, rng));
         }
     }
     world
@@ -198,17 +198,17 @@ fn recipe(servers: u16, blocks: u64) -> Recipe {
     Recipe { identity, now: FileTime { sec: 1_000_000, nsec: 0 } }
 }
 
-/// A device with an empty volume, and what its super block says.
+/// Formats a device. Returns its image and super block.
 ///
 /// # Panics
 ///
-/// When making it fails.
+/// If mkfs fails.
 #[must_use]
 pub fn formatted(servers: u16) -> (Image, Super) {
     formatted_with(servers, BLOCKS)
 }
 
-/// The same, with so many blocks.
+/// As [`formatted`], with this many blocks.
 pub(super) fn formatted_with(servers: u16, blocks: u64) -> (Image, Super) {
     let recipe = recipe(servers, blocks);
     let mut image = Image::new(blocks);
@@ -243,14 +243,14 @@ pub(super) fn formatted_with(servers: u16, blocks: u64) -> (Image, Super) {
     (image, volume)
 }
 
-/// What the super block of an image says, if it is sane.
+/// The super block of an image, if it is valid.
 #[must_use]
 pub fn volume(image: &Image) -> Option<Super> {
     let block = image.block(SUPER_BLKNO.0);
     Unverified::new(block).verify(SUPER_BLKNO, image.blocks()).ok()
 }
 
-/// What there is to know of the volume of an image that nobody changes, if it has a root.
+/// The state that a snapshot mount needs of an image, if the image has a root.
 #[must_use]
 pub fn frozen(image: &Image, volume: &Super) -> Option<Frozen<'static>> {
     let root = journals::newest_root(image, volume)?;
@@ -258,7 +258,7 @@ pub fn frozen(image: &Image, volume: &Super) -> Option<Frozen<'static>> {
     Some(Frozen::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
 }
 
-/// Limits with which the mounts have something to merge all the time.
+/// Limits under which the mounts compact all the time.
 fn limits() -> ServerLimits {
     let merging = Policy { level_0_runs: 2, level_0_blocks: 64, small_blocks: 2, fanout: 2 };
     ServerLimits { merging, run_blocks: 16, ..ServerLimits::for_clients(CLIENTS) }
@@ -270,16 +270,16 @@ pub struct Serving {
     pub me: u16,
     /// The volume.
     pub volume: Super,
-    /// It asks mounts for blocks that they don't need although there is space.
+    /// Whether it recalls spare blocks from mounts even when there is free space.
     pub recalls: bool,
-    /// It listens at the address of its machine, whatever the volume says.
+    /// Whether it listens on its host's address instead of the one in the super block.
     pub is_elsewhere: bool,
     /// The size of the server, and its compaction policy.
     pub limits: ServerLimits,
 }
 
 impl Serving {
-    /// One that asks for blocks when it has none to lend.
+    /// A server that recalls blocks only when it has none to lend.
     #[must_use]
     pub fn new(me: u16, volume: Super) -> Serving {
         Serving { me, volume, recalls: false, is_elsewhere: false, limits: limits() }
@@ -342,20 +342,20 @@ pub struct Mounting {
     pub volume: Super,
     /// The size of the mount.
     pub limits: MountLimits,
-    /// It tells servers which boot it is of, and nothing of an earlier one is under way.
+    /// Whether it sends its boot id, which implies that no I/O of an earlier boot is in flight.
     pub tells_boot: bool,
-    /// Its machine is a copy, with the name of all others that are.
+    /// Whether its host is a clone, with the same machine id as all other clones.
     pub is_copy: bool,
-    /// It only reads.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// What it is told of a volume that nobody changes: then it needs no server.
+    /// The state for a snapshot mount, which needs no server.
     pub frozen: Option<Frozen<'static>>,
-    /// It forgets things although there is room.
+    /// Whether it evicts cache entries at random.
     pub forgets: bool,
 }
 
 impl Mounting {
-    /// One that writes, and remembers what it can.
+    /// A writable mount without random eviction.
     #[must_use]
     pub fn new(volume: Super, limits: MountLimits) -> Mounting {
         let (tells_boot, is_copy, read_only, forgets) = (false, false, false, false);
@@ -406,7 +406,7 @@ pub fn calm(seed: u64, mounts: u16, limits: MountLimits) -> World {
     calm_with(seed, mounts, limits, BLOCKS)
 }
 
-/// The same, on a volume of so many blocks.
+/// As [`calm`], on a volume of this many blocks.
 #[must_use]
 pub fn calm_with(seed: u64, mounts: u16, limits: MountLimits, blocks: u64) -> World {
     let (image, volume) = formatted_with(1, blocks);
@@ -418,7 +418,7 @@ pub fn calm_with(seed: u64, mounts: u16, limits: MountLimits, blocks: u64) -> Wo
     world
 }
 
-/// A world without faults: a server, and two mounts on copies of one machine.
+/// A world without faults: a server, and two mounts with the same machine id.
 #[must_use]
 pub fn copies(seed: u64) -> World {
     let mut world = calm(seed, 0, MountLimits::small());
@@ -430,7 +430,7 @@ pub fn copies(seed: u64) -> World {
     world
 }
 
-/// A world without faults: several servers, and as many mounts as are asked for.
+/// A world without faults, with this many servers and mounts.
 #[must_use]
 pub fn voters(seed: u64, servers: u16, mounts: u16) -> World {
     let (image, volume) = formatted(servers);
@@ -445,7 +445,7 @@ pub fn voters(seed: u64, servers: u16, mounts: u16) -> World {
     world
 }
 
-/// The file system as one mount of a world shows it: a call runs the world until it has ended.
+/// A synchronous handle to one mount: each call runs the world until the call completes.
 #[derive(Clone)]
 pub struct Shown {
     /// The world.
@@ -455,11 +455,11 @@ pub struct Shown {
 }
 
 impl Shown {
-    /// Runs the world until this is so.
+    /// Runs the world until the condition holds.
     ///
     /// # Panics
     ///
-    /// If it doesn't become so in a minute.
+    /// If it does not hold within a minute.
     pub fn until(&self, what: &str, mut so: impl FnMut(&Platform) -> bool) {
         let mut world = self.world.borrow_mut();
         let host = self.host;
@@ -473,7 +473,7 @@ impl Shown {
         self.until("mounting", |at| at.mount.state() == MountState::Mounted);
     }
 
-    /// Leaves the volume.
+    /// Unmounts cleanly.
     pub fn unmount(&self) {
         let left = self.world.borrow_mut().with(self.host, |at: &mut Platform, now| {
             at.mount.leave(now);
@@ -482,7 +482,7 @@ impl Shown {
         self.until("leaving", |at| at.mount.state() == MountState::Left);
     }
 
-    /// Starts the machine anew.
+    /// Reboots the host.
     pub fn restart(&self) {
         let mut world = self.world.borrow_mut();
         world.crash(self.host);
@@ -491,11 +491,11 @@ impl Shown {
 }
 
 impl Shown {
-    /// Begins a call, and doesn't wait for its end.
+    /// Starts a call without waiting for it.
     ///
     /// # Panics
     ///
-    /// If the machine doesn't run.
+    /// If the host is not running.
     pub fn begin(&self, asked: &Asked<'_>) -> u64 {
         let call = Call {
             user: asked.user.clone(),
@@ -507,16 +507,16 @@ impl Shown {
         id.expect("it runs")
     }
 
-    /// A signal comes for a call.
+    /// Sends a signal to a call.
     pub fn interrupt(&self, id: u64) {
         self.world.borrow_mut().with(self.host, |at: &mut Platform, now| at.interrupt(now, id));
     }
 
-    /// Runs the world for this long. How a call has ended, if it has.
+    /// Runs the world for up to `how_long`. Returns the call's result if it has completed.
     ///
     /// # Panics
     ///
-    /// If a checker finds something.
+    /// If a checker reports a violation.
     pub fn ended_within(&self, id: u64, how_long: Duration) -> Option<Result<Done, OpError>> {
         let mut world = self.world.borrow_mut();
         let host = self.host;

@@ -1,117 +1,113 @@
-//! What notices which mistake: the simulator's proof that it would see what it looks for.
+//! The mutation matrix: which scenario or test catches which mutant.
 //!
-//! Most mistakes are noticed twice: by a seed of whole clusters, in which chance brings about what
-//! makes the mistake matter, and by a story, in which that is said. A seed is looked for from the
-//! first one on: a change that shifts what chance does moves the finding, and doesn't end it. These
-//! must be there, as long as what they are about is:
+//! Most mutants are caught twice: by random simulation of a cluster, and by a scripted scenario
+//! that sets up the triggering condition. Seeds are searched from 0, so a change that shifts the
+//! random choices only moves the failing seed. The following mutants must exist as long as the
+//! mechanisms that they break:
 //!
-//! | mistake | its name |
+//! | defect | mutant |
 //! |---|---|
-//! | two root blocks for all leaders | [`Mutant::SharedRoots`] |
-//! | an answer before the claims are read again | [`Mutant::AnswerBeforeReread`] |
+//! | two root blocks shared by all leaders | [`Mutant::SharedRoots`] |
+//! | a reply before the claims are reread | [`Mutant::AnswerBeforeReread`] |
 //! | no reserve for the next commit | [`Mutant::NoCommitReserve`] |
 //! | a first commit outside its round's reserve | [`Mutant::TakeoverOutsideReserve`] |
 //! | loans that don't shrink | [`Mutant::LoansNotShrunk`] |
 //! | eviction by a mount's own clock | [`Mutant::EvictionByLease`] |
-//! | quarantine that ends by time | [`Mutant::QuarantineEndsByTime`] |
+//! | quarantine that times out | [`Mutant::QuarantineEndsByTime`] |
 //! | a fill under an old root | [`Mutant::FillUnderOldRoot`] |
 //! | level 0 out of order | [`Mutant::LevelZeroOutOfOrder`], [`Mutant::RunsInClientsOrder`] |
-//! | items kept that were written blindly | [`Mutant::WriteOnlyItemsKept`] |
+//! | write-only items kept in the cache | [`Mutant::WriteOnlyItemsKept`] |
 //! | a greeting without its nonce | [`Mutant::GreetingWithoutNonce`] |
-//! | orphans looked for before recovery has ended | [`Mutant::OrphansBeforeRecovery`] |
+//! | an orphan scan before recovery has ended | [`Mutant::OrphansBeforeRecovery`] |
 //! | parking during a revoke | [`Mutant::ParkedInRevoke`] |
-//! | an answer from memory after the lease | [`Mutant::AnswerAfterLease`] |
-//! | memory of a term that is over | [`Mutant::StaleTermMemory`] |
-//! | a grant taken from an older term | [`Mutant::GrantOfOldTerm`] |
+//! | a cached reply after lease expiry | [`Mutant::AnswerAfterLease`] |
+//! | state kept from an earlier term | [`Mutant::StaleTermMemory`] |
+//! | a grant accepted from an older term | [`Mutant::GrantOfOldTerm`] |
 //! | pages cached under a read lock, the file open for writing | [`Mutant::StoresUnderRead`] |
 //!
-//! These are not noticed by seeds of clusters:
+//! Random cluster simulation does not catch these:
 //!
-//! * [`Mutant::GrantOfOldTerm`]: mounts go to the leader of the newest term that the voters' blocks
-//!   show, and these are never seen to go back. So a mount that has greeted a newer term comes to
-//!   no older one; and if it did, the session that it has begun anew would not be taken up there.
-//!   The term is looked at by two more layers, which here have nothing left to do.
-//! * [`Mutant::FillUnderOldRoot`]: whoever wants an item holds its lock until the fill has brought
-//!   it, so that nobody else changes anything meanwhile. What is left is a mount that changes,
-//!   commits and forgets what the fill of a neighbour is about to bring. Hundreds of seeds don't
-//!   come to that, though half of their mounts forget things at random. Random histories of the
-//!   cache, which its tests hold against a model, do.
-//! * [`Mutant::WriteOnlyItemsKept`]: what is written without having been read, the entries of
-//!   indices, no operation of a mount reads through its cache.
-//! * [`Mutant::ParkedInRevoke`]: what a kernel asks while the dropping of its pages waits for it.
-//!   A mount has pages dropped while it still serves everybody, so nothing is asked that way.
+//! * [`Mutant::GrantOfOldTerm`]: mounts connect to the leader of the newest term in the quorum
+//!   blocks, and reads of these never go back in time. A mount that has greeted a newer term
+//!   therefore reaches no older leader, which would also reject its new session. Two more layers
+//!   check the term, and are redundant here.
+//! * [`Mutant::FillUnderOldRoot`]: an operation holds the item's lock until the fill completes, so
+//!   other mounts change nothing meanwhile. The remaining case is a mount that changes, commits and
+//!   evicts an item that the fill of a neighbouring key is about to load. Hundreds of seeds miss
+//!   it, although half of their mounts evict at random. The cache's model-based tests catch it.
+//! * [`Mutant::WriteOnlyItemsKept`]: only index entries are written without being read, and no
+//!   operation reads them through the cache.
+//! * [`Mutant::ParkedInRevoke`]: it affects kernel requests that a page invalidation waits for. A
+//!   mount invalidates pages while it still serves all requests, so there are none.
 //! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
 //!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`], [`Mutant::GraceEndsUnheard`]: the
-//!   kernels there keep no pages.
-//! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are set aside for
-//!   them, though all hosts there keep what they have read.
-//! * [`Mutant::WriteIntoRead`]: nor for this.
+//!   model kernels there have no page cache.
+//! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are assigned,
+//!   although all hosts there cache the blocks that they read.
+//! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
 //! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
-//!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are set aside for them,
-//!   though half of the kernels there go by what they were told.
-//! * [`Mutant::StaleNotAnswered`], [`Mutant::RepeatedInRecall`]: a recall that hangs ends with the
-//!   time of what was told.
-//! * [`Mutant::ClaimWithoutLease`]: what comes of a claim that is long over is harmless: it has its
-//!   own round's blocks, its commits see the later claims, and its clients have greeted a later
-//!   term. Random elections show it.
-//! * [`Mutant::LeaseFromCompletion`]: two act at once if a leader hears late that it has renewed,
-//!   and its next renewals are late too, all within a lease. Hundreds of seeds don't come to that;
-//!   random elections do.
-//! * [`Mutant::ChecksumSkipped`]: where whole clusters are simulated no block is damaged. The tests
-//!   of damage notice it.
-//! * [`Mutant::LostRootIgnored`]: no root rots there.
-//! * [`Mutant::WriteWithoutLook`], [`Mutant::MountWithoutLook`], [`Mutant::HeadIgnored`]: nobody
-//!   gives the device to something else there.
+//!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are assigned, although half
+//!   of the kernels there cache entries and attributes.
+//! * [`Mutant::StaleNotAnswered`], [`Mutant::RepeatedInRecall`]: a stuck invalidation ends when the
+//!   TTL expires.
+//! * [`Mutant::ClaimWithoutLease`]: a long-expired claim is harmless there. It has its own round's
+//!   blocks, its commits see the later claims, and its clients have greeted a later term. The
+//!   random election tests catch it.
+//! * [`Mutant::LeaseFromCompletion`]: two leaders act at once only if a renewal completes late and
+//!   the next renewals are late too, all within one lease. Hundreds of seeds miss it; the random
+//!   election tests catch it.
+//! * [`Mutant::ChecksumSkipped`]: cluster simulations corrupt no blocks. The corruption tests catch
+//!   it.
+//! * [`Mutant::LostRootIgnored`]: no root is corrupted there.
+//! * [`Mutant::WriteWithoutLook`], [`Mutant::MountWithoutLook`], [`Mutant::HeadIgnored`]: the
+//!   device is never reformatted there.
 //! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::FrozenWithoutLook`],
 //!   [`Mutant::ArrivalNotSeen`]: there is no copy of the device there.
-//! * [`Mutant::VacancyBeforeWelcome`]: there, mounts come and go while servers go on. A mount that
-//!   is served after an earlier leader has stopped alone shows it.
-//! * [`Mutant::RefusalRemembered`], [`Mutant::FreeingIgnored`]: that there is no space is always
-//!   taken for a true answer there.
-//! * [`Mutant::GivenBackUnwritten`]: it takes a write that is given up just then. A test of the
-//!   core shows what would be given back.
-//! * [`Mutant::TransactionBeforeFlush`]: a cut of power at every write of small workloads shows it.
-//! * The mistakes of journals that have no seeds: each needs a death within the second in which
-//!   only the journal has a change, and something else on top of it.
+//! * [`Mutant::VacancyBeforeWelcome`]: servers there keep running while mounts come and go. It
+//!   takes a mount that is served after an earlier leader has shut down without clients.
+//! * [`Mutant::RefusalRemembered`], [`Mutant::FreeingIgnored`]: the checkers there never question
+//!   ENOSPC.
+//! * [`Mutant::GivenBackUnwritten`]: it takes a write that is aborted at that moment. A core test
+//!   checks which blocks would be returned.
+//! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
+//! * The journal mutants without seeds: each needs a crash within the second in which only the
+//!   journal has a change, plus a second fault.
 //!
 //! # Invariants
 //!
-//! * Every mistake there is has its line here.
-//!
-//! What this module deliberately doesn't know: how a mistake is made. That is said where the right
-//! decision is taken, in the core.
+//! * Every mutant has an entry in [`detectors`].
 
-use crate::scenario::scripted::{self, Story, journals};
+use crate::scenario::scripted::{self, Script, journals};
 use crate::scenario::{Scenario, chaos, full, mount, permissions, readers, register, server};
 use outrider_core::mutant::Mutant;
 
-/// Where the story of a mistake is told.
+/// The deterministic test that catches a mutant.
 #[derive(Debug, Clone, Copy)]
-pub enum Told {
-    /// Of a cluster.
-    Story(Story),
-    /// In this test of the core, which in two cases lets chance find an election that shows it.
+pub enum Detector {
+    /// A scripted scenario.
+    Script(Script),
+    /// The core test of this name. Two of them search random elections.
     Core(&'static str),
-    /// In this test of this package, in a build that can make mistakes.
+    /// The test of this name in this package, built with mutants.
     Test(&'static str),
 }
 
-/// Where a mistake is looked for.
-pub struct Hunt {
-    /// The scenario that notices it, and within how many seeds.
+/// One row of the matrix.
+pub struct Detectors {
+    /// The random scenario that catches the mutant, and within how many seeds.
     pub seeds: Option<(&'static Scenario, u64)>,
-    /// The story that does.
-    pub told: Told,
+    /// The deterministic test that catches it.
+    pub test: Detector,
 }
 
-/// Where this mistake is looked for.
+/// Returns the scenario and the test that catch `mutant`.
 #[must_use]
-pub fn hunt(mutant: Mutant) -> Hunt {
+pub fn detectors(mutant: Mutant) -> Detectors {
     let server = |seeds| Some((&server::SCENARIO, seeds));
-    let storm = |seeds| Some((&chaos::SCENARIO, seeds));
+    let chaos = |seeds| Some((&chaos::SCENARIO, seeds));
     let register = |seeds| Some((&register::SCENARIO, seeds));
-    let (seeds, told) = match mutant {
-        Mutant::SharedRoots => (server(200), Told::Story(scripted::LEADER_STOPPED_AT_ROOT)),
+    let (seeds, test) = match mutant {
+        Mutant::SharedRoots => (server(200), Detector::Script(scripted::LEADER_STOPPED_AT_ROOT)),
         Mutant::RootBeforeFlush
         | Mutant::NoCommitReserve
         | Mutant::LevelZeroOutOfOrder
@@ -124,75 +120,89 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::OlderVersionKept
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
-        | Mutant::EvictByOwnClock => (server(20), Told::Story(scripted::FAIR_WEATHER)),
-        Mutant::MergeSpaceUnowned => (server(20), Told::Story(scripted::MOUNTS_MERGE_NOTHING)),
+        | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::FAIR_WEATHER)),
+        Mutant::MergeSpaceUnowned => (server(20), Detector::Script(scripted::MOUNTS_MERGE_NOTHING)),
         Mutant::PinIgnored => {
-            (Some((&readers::SCENARIO, 20)), Told::Story(scripted::READ_WHILE_WRITTEN))
+            (Some((&readers::SCENARIO, 20)), Detector::Script(scripted::READ_WHILE_WRITTEN))
         }
-        Mutant::CompactionBusyIgnored => (server(20), Told::Story(scripted::MOUNT_STOPPED_MERGING)),
+        Mutant::CompactionBusyIgnored => {
+            (server(20), Detector::Script(scripted::MOUNT_STOPPED_MERGING))
+        }
         Mutant::TakeoverOutsideReserve
         | Mutant::ReserveNotQuarantined
         | Mutant::QuarantineEndsByTime => {
-            (server(100), Told::Story(scripted::LEADER_STOPPED_AT_BLOCK))
+            (server(100), Detector::Script(scripted::LEADER_STOPPED_AT_BLOCK))
         }
-        Mutant::StaleTermMemory => (server(100), Told::Story(scripted::LEADER_STOPPED_MERGING)),
-        Mutant::GreetingWithoutNonce => (server(100), Told::Story(scripted::WELCOMES_LOST)),
+        Mutant::StaleTermMemory => {
+            (server(100), Detector::Script(scripted::LEADER_STOPPED_MERGING))
+        }
+        Mutant::GreetingWithoutNonce => (server(100), Detector::Script(scripted::WELCOMES_LOST)),
         Mutant::OrphansBeforeRecovery
         | Mutant::GrantInRecovery
         | Mutant::FirstBatchOnly
-        | Mutant::EvictionWithoutWindow => (server(200), Told::Story(scripted::LEADER_CRASHES)),
-        Mutant::RootInPlace => (server(100), Told::Story(scripted::LEADER_CRASHES_AT_ROOT)),
-        Mutant::NumberedTwice => (server(200), Told::Story(scripted::ANSWERS_LOST)),
-        Mutant::AnswerKeptTillSent => (server(50), Told::Story(scripted::CONNECTION_LOST)),
-        Mutant::AnswerBeforeDurable => (server(50), Told::Story(scripted::LEADER_STOPPED_AT_BLOCK)),
-        Mutant::EvictionFreesLoans | Mutant::GoneWithoutProof => {
-            (server(50), Told::Story(scripted::MOUNT_STOPPED))
+        | Mutant::EvictionWithoutWindow => {
+            (server(200), Detector::Script(scripted::LEADER_CRASHES))
         }
-        Mutant::FenceFailureIsProof => (storm(20), Told::Story(scripted::MOUNT_NOT_FENCED)),
-        Mutant::ReleaseBeforeDurable => (register(20), Told::Story(scripted::FAIR_READING)),
-        Mutant::AnswerAfterLease => (register(600), Told::Story(scripted::MOUNT_CUT_OFF)),
-        Mutant::EvictionByLease => (register(20), Told::Story(scripted::MOUNT_CUT_OFF_BRIEFLY)),
+        Mutant::RootInPlace => (server(100), Detector::Script(scripted::LEADER_CRASHES_AT_ROOT)),
+        Mutant::NumberedTwice => (server(200), Detector::Script(scripted::ANSWERS_LOST)),
+        Mutant::AnswerKeptTillSent => (server(50), Detector::Script(scripted::CONNECTION_LOST)),
+        Mutant::AnswerBeforeDurable => {
+            (server(50), Detector::Script(scripted::LEADER_STOPPED_AT_BLOCK))
+        }
+        Mutant::EvictionFreesLoans | Mutant::GoneWithoutProof => {
+            (server(50), Detector::Script(scripted::MOUNT_STOPPED))
+        }
+        Mutant::FenceFailureIsProof => (chaos(20), Detector::Script(scripted::MOUNT_NOT_FENCED)),
+        Mutant::ReleaseBeforeDurable => (register(20), Detector::Script(scripted::FAIR_READING)),
+        Mutant::AnswerAfterLease => (register(600), Detector::Script(scripted::MOUNT_PARTITIONED)),
+        Mutant::EvictionByLease => {
+            (register(20), Detector::Script(scripted::MOUNT_PARTITIONED_BRIEFLY))
+        }
         Mutant::StableTooEarly => {
-            (Some((&mount::SCENARIO, 40)), Told::Story(scripted::CHANGE_DURING_COMMIT))
+            (Some((&mount::SCENARIO, 40)), Detector::Script(scripted::CHANGE_DURING_COMMIT))
         }
         Mutant::AnswerBeforeReread => (
             server(250),
-            Told::Core("a_leader_that_answers_before_it_rereads_the_claims_loses_a_commit"),
+            Detector::Core("a_leader_that_answers_before_it_rereads_the_claims_loses_a_commit"),
         ),
-        Mutant::ClaimWithoutLook => (storm(600), Told::Core("each_mutant_is_caught_by_some_seed")),
-        Mutant::LeaseFromCompletion => (None, Told::Core("each_mutant_is_caught_by_some_seed")),
+        Mutant::ClaimWithoutLook => {
+            (chaos(600), Detector::Core("each_mutant_is_caught_by_some_seed"))
+        }
+        Mutant::LeaseFromCompletion => (None, Detector::Core("each_mutant_is_caught_by_some_seed")),
         Mutant::ClaimWithoutLease => {
-            (None, Told::Core("claim_is_abandoned_when_its_lease_expires"))
+            (None, Detector::Core("claim_is_abandoned_when_its_lease_expires"))
         }
         Mutant::GrantOfOldTerm => {
-            (None, Told::Core("a_grant_of_an_older_term_would_give_a_lock_to_two"))
+            (None, Detector::Core("a_grant_of_an_older_term_would_give_a_lock_to_two"))
         }
-        Mutant::FillUnderOldRoot => (None, Told::Core("letting_old_roots_in_would_resurrect_it")),
+        Mutant::FillUnderOldRoot => {
+            (None, Detector::Core("letting_old_roots_in_would_resurrect_it"))
+        }
         Mutant::GhostForgotten => (
             Some((&mount::SCENARIO, 20)),
-            Told::Core("a_name_whose_entry_left_no_trace_would_seem_free"),
+            Detector::Core("a_name_whose_entry_left_no_trace_would_seem_free"),
         ),
         Mutant::GhostsOutliveLock => (
             Some((&mount::SCENARIO, 40)),
-            Told::Core("a_name_made_by_another_mount_would_seem_free"),
+            Detector::Core("a_name_made_by_another_mount_would_seem_free"),
         ),
         Mutant::WriteOnlyItemsKept => {
-            (None, Told::Core("keeping_blind_items_would_show_what_others_have_deleted"))
+            (None, Detector::Core("keeping_blind_items_would_show_what_others_have_deleted"))
         }
         Mutant::ParkedInRevoke => {
-            (None, Told::Core("parking_what_a_notification_waits_for_would_never_end"))
+            (None, Detector::Core("parking_what_a_notification_waits_for_would_never_end"))
         }
         Mutant::ReleaseWhileBelieved => {
-            (None, Told::Core("a_lock_given_back_too_early_would_leave_attributes_believed"))
+            (None, Detector::Core("a_lock_given_back_too_early_would_leave_attributes_believed"))
         }
         Mutant::ValidityInRevoke => (
             None,
-            Told::Core("a_lock_that_goes_too_early_or_answers_that_hold_too_long_are_noticed"),
+            Detector::Core("a_lock_that_goes_too_early_or_answers_that_hold_too_long_are_noticed"),
         ),
-        Mutant::ValidityPastLease => (None, Told::Story(scripted::BELIEVER_CUT_OFF)),
-        Mutant::DeathToldAtOnce => (None, Told::Story(scripted::BELIEVER_LEAVES)),
+        Mutant::ValidityPastLease => (None, Detector::Script(scripted::CACHING_MOUNT_EVICTED)),
+        Mutant::DeathToldAtOnce => (None, Detector::Script(scripted::CACHING_MOUNT_LEAVES)),
         Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
-            (None, Told::Story(scripted::MAPPED_AND_WRITTEN))
+            (None, Detector::Script(scripted::MAPPED_AND_WRITTEN))
         }
         Mutant::AclOutlivesLock
         | Mutant::AclNotRecorded
@@ -205,17 +215,19 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::PagesNotRecorded
         | Mutant::DirtyPagesKept
         | Mutant::WriteKeepsPages
-        | Mutant::InvalidationAwaitsBlockedRead => (None, Told::Story(scripted::KERNEL_CACHES)),
-        Mutant::GraceEndsUnheard => (None, Told::Story(scripted::TOLD_AND_PAGING)),
-        Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
-            (None, Told::Story(scripted::KEPT_AND_CHANGED))
+        | Mutant::InvalidationAwaitsBlockedRead => {
+            (None, Detector::Script(scripted::KERNEL_CACHES))
         }
-        Mutant::WriteIntoRead => (None, Told::Story(scripted::READ_AND_PASSED)),
+        Mutant::GraceEndsUnheard => (None, Detector::Script(scripted::TOLD_AND_PAGING)),
+        Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
+            (None, Detector::Script(scripted::KEPT_AND_CHANGED))
+        }
+        Mutant::WriteIntoRead => (None, Detector::Script(scripted::READ_AND_PASSED)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
-            (None, Told::Story(scripted::STORED_AND_READ))
+            (None, Detector::Script(scripted::STORED_AND_READ))
         }
         Mutant::StaleNotAnswered | Mutant::RepeatedInRecall => {
-            (None, Told::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
+            (None, Detector::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
         }
         Mutant::CreateOpensUnchecked
         | Mutant::CreateRetryUnchecked
@@ -224,32 +236,34 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::DirectoryLeftToKernel
         | Mutant::BarrierOutlivesLock
         | Mutant::UnknownCallerTrusted => {
-            (Some((&permissions::SCENARIO, 40)), Told::Test("permission_mutants_are_caught"))
+            (Some((&permissions::SCENARIO, 40)), Detector::Test("permission_mutants_are_caught"))
         }
-        Mutant::MovedNameKept => (None, Told::Core("a_name_that_is_moved_takes_its_time_along")),
+        Mutant::MovedNameKept => {
+            (None, Detector::Core("a_name_that_is_moved_takes_its_time_along"))
+        }
         Mutant::LostRootIgnored => {
-            (None, Told::Core("mutant_that_ignores_lost_root_continues_from_older_root"))
+            (None, Detector::Core("mutant_that_ignores_lost_root_continues_from_older_root"))
         }
         Mutant::HeadIgnored => {
-            (None, Told::Core("voters_do_not_write_to_device_with_foreign_label"))
+            (None, Detector::Core("voters_do_not_write_to_device_with_foreign_label"))
         }
         Mutant::WriteWithoutLook => {
-            (None, Told::Core("mutant_without_device_check_writes_to_reformatted_device"))
+            (None, Detector::Core("mutant_without_device_check_writes_to_reformatted_device"))
         }
         Mutant::GrantWakesNoWaiter
         | Mutant::CancelWakesNoWaiter
         | Mutant::SmallLeaderOverfilled
         | Mutant::FullLeaderPestered => {
-            (None, Told::Core("mutants_of_file_lock_limits_are_caught"))
+            (None, Detector::Core("mutants_of_file_lock_limits_are_caught"))
         }
         Mutant::QuotaWithoutReserve => {
-            (None, Told::Core("each_user_leaves_a_reserve_for_other_users_and_for_root"))
+            (None, Detector::Core("each_user_leaves_a_reserve_for_other_users_and_for_root"))
         }
         Mutant::OrphansFillInodeTable => {
-            (None, Told::Core("backlog_of_orphans_does_not_fail_lookups"))
+            (None, Detector::Core("backlog_of_orphans_does_not_fail_lookups"))
         }
         Mutant::WaiterStaysActive | Mutant::BatonDropped => {
-            (None, Told::Core("mutants_of_waiting_requests_are_caught"))
+            (None, Detector::Core("mutants_of_waiting_requests_are_caught"))
         }
         Mutant::FileLockInRecovery
         | Mutant::FileLocksUnreported
@@ -261,64 +275,68 @@ pub fn hunt(mutant: Mutant) -> Hunt {
         | Mutant::CloseUnheard
         | Mutant::CloseAwaitsLostLeader
         | Mutant::FileLockOutlivesOwner => {
-            (None, Told::Core("each_mistake_with_file_locks_is_noticed"))
+            (None, Detector::Core("each_mistake_with_file_locks_is_noticed"))
         }
         Mutant::VacancyBeforeWelcome => {
-            (None, Told::Core("who_believes_an_earlier_vacancy_would_leave_its_record_behind"))
+            (None, Detector::Core("who_believes_an_earlier_vacancy_would_leave_its_record_behind"))
         }
-        // Whoever goes by what the device says alone is served by the original's server.
-        Mutant::MountWithoutLook => (None, Told::Story(scripted::DEVICE_EXCHANGED)),
+        // A mount that trusts the device's contents alone is served by the original's server.
+        Mutant::MountWithoutLook => (None, Detector::Script(scripted::DEVICE_EXCHANGED)),
         Mutant::GivenBackUnwritten => {
-            (None, Told::Core("nothing_goes_back_while_data_are_written_to_it"))
+            (None, Detector::Core("nothing_goes_back_while_data_are_written_to_it"))
         }
-        Mutant::ArrivalNotSeen => (None, Told::Story(scripted::DEVICE_EXCHANGED_AT_WORK)),
-        Mutant::LeaderNotSeen => (None, Told::Story(scripted::COPY_MOUNTED)),
-        Mutant::FrozenWithoutLook => (None, Told::Story(scripted::COPY_READ)),
-        Mutant::AnyServer => (None, Told::Story(scripted::COPY_SERVED)),
-        Mutant::RefusalRemembered => (None, Told::Core("a_refusal_is_for_those_who_waited_for_it")),
-        Mutant::FreeingIgnored => {
-            (None, Told::Test("a_refusal_while_space_is_being_freed_is_noticed"))
+        Mutant::ArrivalNotSeen => (None, Detector::Script(scripted::DEVICE_EXCHANGED_AT_WORK)),
+        Mutant::LeaderNotSeen => (None, Detector::Script(scripted::COPY_MOUNTED)),
+        Mutant::FrozenWithoutLook => (None, Detector::Script(scripted::COPY_READ)),
+        Mutant::AnyServer => (None, Detector::Script(scripted::COPY_SERVED)),
+        Mutant::RefusalRemembered => {
+            (None, Detector::Core("a_refusal_is_for_those_who_waited_for_it"))
         }
+        Mutant::FreeingIgnored => (None, Detector::Test("early_enospc_mutant_is_caught")),
         Mutant::GrowthUsesReserve
         | Mutant::ReserveServesGrowth
         | Mutant::DirtyWithoutBlocks
         | Mutant::GarbageKept
         | Mutant::FragmentsUnused
         | Mutant::PreallocationKept => {
-            (Some((&full::SCENARIO, 60)), Told::Test("full_volume_mutants_are_caught"))
+            (Some((&full::SCENARIO, 60)), Detector::Test("full_volume_mutants_are_caught"))
         }
-        Mutant::StatfsOmitsOwnChanges => (None, Told::Test("full_volume_mutants_are_caught")),
-        Mutant::ChecksumSkipped => (None, Told::Test("a_skipped_checksum_is_noticed")),
+        Mutant::StatfsOmitsOwnChanges => (None, Detector::Test("full_volume_mutants_are_caught")),
+        Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::NamesakeProvesGone => {
-            (None, Told::Test("a_copy_taken_for_a_later_boot_is_noticed"))
+            (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))
         }
         Mutant::EntryBeforeFlush
         | Mutant::LoggedBeforeFlush
         | Mutant::EntryInPlace
-        | Mutant::FrozenWithoutJournals => (None, Told::Test("mistakes_with_entries_are_noticed")),
-        Mutant::ForeignEntryTaken => (None, Told::Core("entries_of_other_clients_are_ignored")),
+        | Mutant::FrozenWithoutJournals => {
+            (None, Detector::Test("journal_entry_mutants_are_caught"))
+        }
+        Mutant::ForeignEntryTaken => (None, Detector::Core("entries_of_other_clients_are_ignored")),
         Mutant::ReplaySkipped => {
-            (Some((&mount::SCENARIO, 60)), Told::Story(journals::DIES_IN_FSYNC))
+            (Some((&mount::SCENARIO, 60)), Detector::Script(journals::DIES_IN_FSYNC))
         }
         Mutant::LoggedFreesLock => {
-            (Some((&mount::SCENARIO, 20)), Told::Story(journals::HANDED_OVER))
+            (Some((&mount::SCENARIO, 20)), Detector::Script(journals::HANDED_OVER))
         }
-        Mutant::ReplayedTwice => (None, Told::Story(journals::HANDED_OVER)),
-        Mutant::EntryWithoutBase => (None, Told::Story(journals::FLUSH_FAILS)),
-        Mutant::DataSyncedWithoutSize => (None, Told::Story(journals::POWER_LOST)),
-        Mutant::SyncfsBeforeDurable => (None, Told::Story(journals::syncfs::THEN_POWER_LOSS)),
-        Mutant::IdleNotSynced => (None, Told::Story(journals::syncfs::IDLE)),
-        Mutant::UnmountNotLogged => (None, Told::Story(journals::syncfs::UNMOUNT_IN_OUTAGE)),
-        Mutant::BulletinIgnored => (None, Told::Story(journals::EVICTED_UNAWARE)),
-        Mutant::ReplayWithoutBulletin => (None, Told::Story(journals::FALSE_WORD)),
-        Mutant::JournalReusedEarly => (None, Told::Story(journals::SYNCED_WITHOUT_SERVER)),
-        Mutant::LoggedBlocksGivenBack => (None, Told::Story(journals::LOGGED_AND_RECALLED)),
-        Mutant::LoggedTombstoneDropped => (None, Told::Story(journals::LOGGED_AND_DELETED)),
-        Mutant::ReplayBeforeMark => (None, Told::Story(journals::DIES_IN_REPLAY)),
+        Mutant::ReplayedTwice => (None, Detector::Script(journals::HANDED_OVER)),
+        Mutant::EntryWithoutBase => (None, Detector::Script(journals::FLUSH_FAILS)),
+        Mutant::DataSyncedWithoutSize => (None, Detector::Script(journals::POWER_LOST)),
+        Mutant::SyncfsBeforeDurable => (None, Detector::Script(journals::syncfs::THEN_POWER_LOSS)),
+        Mutant::IdleNotSynced => (None, Detector::Script(journals::syncfs::IDLE)),
+        Mutant::UnmountNotLogged => (None, Detector::Script(journals::syncfs::UNMOUNT_IN_OUTAGE)),
+        Mutant::BulletinIgnored => (None, Detector::Script(journals::EVICTED_UNAWARE)),
+        Mutant::ReplayWithoutBulletin => (None, Detector::Script(journals::FALSE_WORD)),
+        Mutant::JournalReusedEarly => (None, Detector::Script(journals::SYNCED_WITHOUT_SERVER)),
+        Mutant::LoggedBlocksGivenBack => (None, Detector::Script(journals::LOGGED_AND_RECALLED)),
+        Mutant::LoggedTombstoneDropped => (None, Detector::Script(journals::LOGGED_AND_DELETED)),
+        Mutant::ReplayBeforeMark => (None, Detector::Script(journals::DIES_IN_REPLAY)),
         Mutant::SeqClosedAtMark | Mutant::LocksBeforeReplay | Mutant::ReadErrorEndsJournal => {
-            (None, Told::Story(journals::UNREADABLE))
+            (None, Detector::Script(journals::UNREADABLE))
         }
-        Mutant::TransactionBeforeFlush => (None, Told::Test("forgotten_flushes_are_noticed")),
+        Mutant::TransactionBeforeFlush => {
+            (None, Detector::Test("missing_flush_mutants_are_caught"))
+        }
     };
-    Hunt { seeds, told }
+    Detectors { seeds, test }
 }

@@ -1,6 +1,4 @@
-//! An operator who says of a mount that it is gone, until a leader takes the word.
-//!
-//! What this module deliberately doesn't know: whether it is true.
+//! An operator that requests a manual fence of a client until a leader accepts it.
 
 use super::leader_link::Caller;
 use crate::sim::node::{Boot, Guest, Program};
@@ -19,7 +17,7 @@ use std::collections::VecDeque;
 /// The operator's program.
 pub(super) struct Word {
     pub(super) volume: Super,
-    /// Of whom it speaks.
+    /// The client to fence.
     pub(super) client: ClientId,
 }
 
@@ -30,7 +28,7 @@ pub(super) struct Operator {
     actions: VecDeque<Action<'static>>,
     client: ClientId,
     has_asked: bool,
-    /// Nothing of the mount is left.
+    /// Whether a leader has confirmed that the client is removed.
     pub(super) is_heard: bool,
 }
 
@@ -71,8 +69,8 @@ impl Node<'static> for Operator {
             session.recorded(ticket);
         }
         if session.is_up() && !self.has_asked {
-            let word = ClientRequest::Fence(Gone { client: self.client, nonce: None });
-            self.has_asked = session.request(&word).is_ok();
+            let request = ClientRequest::Fence(Gone { client: self.client, nonce: None });
+            self.has_asked = session.request(&request).is_ok();
         }
         session.step(now);
         self.caller.dial(now, &mut self.actions);

@@ -1,20 +1,17 @@
-//! A leader that ends while all mounts are at work, and how long their users wait for the next one.
+//! Failover under load: how long users wait when the leader goes away.
 //!
 //! ```text
-//!   the leader ends --> its slot says so --> another is elected --> serves --> welcomes all mounts
-//!                                                                                    |
-//!                                      of every user a whole new file is durable <---+
+//!   leader exits --> slot released --> successor elected --> serves --> welcomes all mounts
+//!                                                                                 |
+//!                                        every user has synced a new file <-------+
 //! ```
 //!
-//! Each mount has one user, who makes one file durable after the other, in a directory of its own.
+//! Each mount has one user, which creates and syncs one file after another in its own directory.
 //!
 //! # Invariants
 //!
-//! * Nothing goes wrong but that, so times are the protocol's doing: in virtual time a step of a
-//!   node costs some microseconds, a transfer of a block and a message some tenths of a
-//!   millisecond.
-//!
-//! What this module deliberately doesn't know: how long is too long.
+//! * There are no other faults, so the times are due to the protocol. In virtual time a node's step
+//!   costs a few microseconds, and a block transfer or a message a few tenths of a millisecond.
 
 use super::mount::voters;
 use crate::check::Violation;
@@ -39,26 +36,26 @@ use std::time::Duration;
 
 const SERVERS: u16 = 3;
 const MOUNTS: u16 = 3;
-/// How often users look whether a call has ended.
+/// Poll interval for completed calls.
 const LOOK: Duration = Duration::from_micros(500);
 
 /// How the leader ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// It is asked to.
+    /// It is shut down.
     Stopped,
-    /// It is asked to, a few seconds after the one before it was killed.
+    /// It is shut down a few seconds after its predecessor was killed.
     StoppedSoon,
     /// Its process is killed, and its host ends its connections.
     Killed,
-    /// Its host dies, or is cut off from everything: nobody is told.
+    /// Its host dies or is isolated, so its connections are not reset.
     HostDies,
 }
 
-/// When each of these was so, counted from the leader's end, in virtual time.
+/// Milestones of a failover, in virtual time since the leader's exit.
 #[derive(Debug, Clone, Copy)]
 pub struct Took {
-    /// The old leader's slot said that it was stopped. Nothing, if it wasn't.
+    /// The old leader marked its slot as stopped. Zero if it did not.
     pub let_go: Duration,
     /// Another was elected.
     pub elected: Duration,
@@ -74,12 +71,11 @@ pub struct Took {
     pub reads: u64,
 }
 
-/// Ends the leader of a cluster, at a moment that differs from seed to seed, and waits until
-/// everybody goes on.
+/// Ends the leader at a time that depends on the seed, and waits until all users continue.
 ///
 /// # Errors
 ///
-/// What a checker found, or what didn't come to be.
+/// A checker's violation, or a timeout.
 ///
 /// # Panics
 ///
@@ -106,7 +102,7 @@ pub fn run(seed: u64, end: End) -> Result<Took, Violation> {
     let mut seen =
         Seen { welcomes: mounts().map(|host| welcomes(&world, host)).collect(), ..Seen::default() };
     bring_about(&mut world, first, end);
-    demand(&mut world, "all go on", |world| {
+    demand(&mut world, "all users continue", |world| {
         seen.look(world, first, world.now().since(ended));
         let begun = |host| log.borrow().last.get(&host).is_some_and(|begun| *begun >= ended);
         seen.welcomed.is_some() && mounts().all(begun)
@@ -142,7 +138,11 @@ fn demand(world: &mut World, what: &str, so: impl FnMut(&World) -> bool) -> Resu
     if world.run_until(MINUTE, so)? {
         return Ok(());
     }
-    Err(Violation { at: world.now(), checker: "outage", what: format!("it is not so that {what}") })
+    Err(Violation {
+        at: world.now(),
+        checker: "outage",
+        what: format!("timed out waiting until {what}"),
+    })
 }
 
 fn mounts() -> impl Iterator<Item = HostId> {
@@ -153,7 +153,7 @@ fn servers() -> impl Iterator<Item = HostId> {
     (0..SERVERS).map(HostId)
 }
 
-/// Who serves and may act.
+/// The server that serves and may act.
 fn leader(world: &World) -> Option<HostId> {
     servers().find(|host| {
         let server = world.guest::<Server<'static>>(*host);
@@ -166,10 +166,10 @@ fn welcomes(world: &World, mount: HostId) -> u64 {
     world.guest::<Platform>(mount).map_or(0, |at| at.mount.counters().greetings)
 }
 
-/// When something was first so.
+/// When each milestone was first reached.
 #[derive(Default)]
 struct Seen {
-    /// Before the end.
+    /// Each mount's greeting count before the leader's exit.
     welcomes: Vec<u64>,
     let_go: Option<Duration>,
     elected: Option<Duration>,
@@ -197,11 +197,11 @@ impl Seen {
     }
 }
 
-/// What users have waited for.
+/// The users' waiting times.
 #[derive(Default)]
 struct Log {
     longest: Duration,
-    /// When the last file was begun that is durable.
+    /// When each user began its last durable file.
     last: BTreeMap<HostId, Time>,
 }
 
@@ -248,7 +248,7 @@ impl User {
         }
     }
 
-    /// What comes after how a call has ended.
+    /// The next stage, given the result of a call.
     fn next(&mut self, now: Time, reply: Result<Reply, OpError>, log: &mut Log) -> Stage {
         match (self.stage, reply) {
             (Stage::Mkdir, Ok(Reply::Entry(attr))) => {

@@ -26,7 +26,7 @@ use std::time::Duration;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "permissions",
-    demands: || FaultSet::of(&[]),
+    required_faults: || FaultSet::of(&[]),
     demanded_work: &[],
     goals: &[],
     fault_goal: None,

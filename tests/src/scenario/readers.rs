@@ -1,11 +1,8 @@
-//! The servers and mounts of the scenario `server`, and readers of older roots beside them.
+//! The `server` scenario with additional readers of pinned roots.
 //!
 //! # Invariants
 //!
-//! * All that holds in `server` holds here: a pin costs nobody a block for good, nor a request its
-//!   answer.
-//!
-//! What this module deliberately doesn't know: what readers may find. That is the checker's.
+//! * All invariants of `server` hold: a pin leaks no block and blocks no request.
 
 use crate::check::readers::{LOST, Log, Readers, WHOLE};
 use crate::scenario::Scenario;
@@ -23,7 +20,7 @@ const READERS: u16 = 2;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "readers",
-    demands: FaultSet::harmless,
+    required_faults: FaultSet::harmless,
     demanded_work: &[WHOLE, LOST],
     goals: &[],
     fault_goal: None,
@@ -36,7 +33,7 @@ fn world(seed: u64) -> World {
     populate((server::SCENARIO.world)(seed)).0
 }
 
-/// The same machines; nothing goes wrong by itself. And what readers find.
+/// The same hosts without random faults, and the readers' log.
 #[must_use]
 pub fn quiet(seed: u64) -> (World, Rc<RefCell<Log>>) {
     populate(server::quiet(seed, &[]))

@@ -1,21 +1,18 @@
-//! Mounts whose users keep numbers in the attributes of files, and read each other's: whether what
-//! is answered from a mount's memory is what the cluster would say.
+//! A register test of mount caches: users store numbers in file attributes and read those of other
+//! hosts.
 //!
-//! Each machine has a few files of its own and gives them one number after the other; now and then
-//! it makes one durable. Everywhere users look these numbers up, most often without any exchange
-//! with a server: what a mount remembers is right while it has its locks, and its lease.
+//! Each host writes increasing numbers to a few files of its own, and syncs them. Users on all
+//! hosts read the numbers, mostly from the mount's cache, which is valid while the mount has its
+//! locks and its lease.
 //!
 //! # Invariants
 //!
-//! * Numbers of a file only grow. Who looks one up is told none that is older than what had been
-//!   made durable before it asked, or than what anybody on another machine had been told before.
-//! * A mount is evicted by a server. That it has lost its lease is no reason.
+//! * A file's number only grows. A read returns no number older than one that was durable, or had
+//!   been read on another host, before the read started.
+//! * Only a server evicts a mount. Lease expiry alone does not.
 //!
-//! A machine whose clock stands still while it does would answer from its memory once it goes on;
-//! such a machine is stopped by the witness that watches it, which is not simulated. So here clocks
-//! don't stand still.
-//!
-//! What this module deliberately doesn't know: how a mount remembers.
+//! A host whose clock is frozen during a pause would serve stale data when it resumes. The watchdog
+//! kills such a mount, but is not simulated, so clocks do not freeze here.
 
 use crate::check::Checker;
 use crate::check::leaders::Leaders;
@@ -53,7 +50,7 @@ const GOAL: u64 = 60;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "register",
-    demands,
+    required_faults,
     demanded_work: &[],
     goals: &[],
     fault_goal: None,
@@ -62,13 +59,13 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE.saturating_mul(6),
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     FaultSet::harmless().without(FaultSet::of(&[Fault::NodeClockFrozen]))
 }
 
 fn world(seed: u64) -> World {
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 3,
         blocks_damaged_max: 0,
         damageable: 0..0,
@@ -77,7 +74,7 @@ fn world(seed: u64) -> World {
     populate(World::new(seed, promise, image), seed, volume)
 }
 
-/// The same machines, and nothing goes wrong by itself.
+/// The same hosts without random faults.
 #[must_use]
 pub fn quiet(seed: u64) -> World {
     let (image, volume) = formatted(SERVERS);
@@ -107,12 +104,12 @@ fn populate(mut world: World, seed: u64, volume: Super) -> World {
 /// A file: its machine, and which of its files it is.
 type Register = (HostId, u64);
 
-/// What is known of a file's numbers.
+/// The bounds on a file's number.
 #[derive(Debug, Default, Clone, Copy)]
 struct Numbers {
-    /// The last that anybody tried to give it.
+    /// The last number whose write has started.
     begun: i64,
-    /// No older one may be told any more.
+    /// The oldest number that a read may return.
     least: i64,
 }
 
@@ -124,13 +121,13 @@ struct Log {
     changes: u64,
     durable: u64,
     failed: u64,
-    /// Mounts that say that they were evicted.
+    /// Mounts that report being evicted.
     evicted: u64,
     wrong: Option<String>,
 }
 
 impl Log {
-    /// Somebody was told this number, having asked when none older than `least` might be told.
+    /// Checks a number returned by a read that started when the lower bound was `least`.
     fn read(&mut self, reader: HostId, of: Register, least: i64, number: i64) {
         *self.reads.entry(reader).or_default() += 1;
         let numbers = self.registers.entry(of).or_default();
@@ -141,7 +138,7 @@ impl Log {
                 of.1, of.0
             ));
         }
-        // What another machine sees has been made durable before its lock was given back.
+        // A number that another host reads was made durable before its lock was released.
         if reader != of.0 {
             numbers.least = numbers.least.max(number);
         }
@@ -152,7 +149,7 @@ impl Log {
     }
 }
 
-/// What a user does next.
+/// A user's next call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begin,
@@ -168,7 +165,7 @@ enum Stage {
 #[derive(Debug, Clone, Copy)]
 struct User {
     host: HostId,
-    /// Whose files it looks up; without it, the user changes those of its own machine.
+    /// The host whose files it reads. If `None`, it writes its own host's files.
     watches: Option<HostId>,
     boots: u32,
     stage: Stage,
@@ -192,7 +189,7 @@ fn name(of: Register) -> NameBuf {
 }
 
 impl Users {
-    /// Decides what to do next, where nothing was begun.
+    /// Chooses the first call of a new sequence.
     fn begin(&mut self, at: usize) -> Stage {
         let file = self.rng.below(FILES);
         match self.users[at].watches {
@@ -243,7 +240,7 @@ impl Users {
         }
     }
 
-    /// Goes on from how the call has ended.
+    /// Advances a user's state with the result of its call.
     fn on_ended(&mut self, at: usize, result: Result<Done, OpError>) {
         let mut log = self.log.borrow_mut();
         let again = self.rng.chance(Chance::EVEN);
@@ -338,9 +335,9 @@ impl Workload for Users {
 /// The checker.
 struct Registers {
     log: Rc<RefCell<Log>>,
-    /// Evictions that each life of a server has begun.
+    /// Evictions begun in each boot of each server.
     evictions: BTreeMap<(HostId, u32), u64>,
-    /// What had been looked up when faults had stopped.
+    /// The read counts when faults stopped.
     calm: RefCell<Option<BTreeMap<HostId, u64>>>,
 }
 
@@ -357,11 +354,14 @@ impl Checker for Registers {
         if let Some(platform) = world.guest::<Platform>(host)
             && platform.mount.counters().violations > 0
         {
-            return Err(format!("{host} says that a server breaks the protocol"));
+            return Err(format!("{host} reports a protocol violation by a server"));
         }
         let begun = self.evictions.values().sum::<u64>();
         if log.evicted > begun {
-            return Err(format!("{} mounts say that they were evicted, {begun} were", log.evicted));
+            return Err(format!(
+                "{} mounts report an eviction, servers began {begun}",
+                log.evicted
+            ));
         }
         log.wrong.clone().map_or(Ok(()), Err)
     }

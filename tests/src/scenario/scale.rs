@@ -1,20 +1,17 @@
-//! As many mounts as a volume lets in, each with as many locks as it may have, and a leader that
-//! crashes.
+//! Failover at scale: the maximum number of mounts, each with the maximum number of locks, and a
+//! leader that crashes.
 //!
 //! ```text
-//!   gather: each mount is granted its own locks to write, and those of all to read
+//!   acquire: each mount takes its own locks for writing, and the shared ones for reading
 //!   the leader is killed, another takes over
-//!   recover: each mount tells it what it holds, and is granted one more lock, of a neighbour
+//!   recover: each mount reports its locks, and is granted one more, a neighbour's
 //! ```
 //!
 //! # Invariants
 //!
-//! * Nothing goes wrong but that: how long it takes is the protocol's doing, in virtual time, in
-//!   which a step of a node costs some microseconds and a message some tenths of a millisecond.
-//! * What a mount was granted it holds until it is asked to give it back, and reports to whoever
-//!   asks.
-//!
-//! What this module deliberately doesn't know: what is done under locks.
+//! * There are no other faults, so the times are due to the protocol. In virtual time a node's step
+//!   costs a few microseconds, and a message a few tenths of a millisecond.
+//! * A mount holds a lock until it is revoked, and reports it in every recovery.
 
 use super::leader_link::Caller;
 use super::server::{Serving, formatted, volume_of};
@@ -49,45 +46,45 @@ use std::time::Duration;
 const SERVERS: u16 = 2;
 /// Locks that all mounts hold, to read.
 const SHARED: u32 = 8;
-/// How long anything may take.
-const PATIENCE: Duration = MINUTE.saturating_mul(60);
+/// Timeout of each phase.
+const TIMEOUT: Duration = MINUTE.saturating_mul(60);
 
-/// How many there are.
+/// The size of the cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct Crowd {
+pub struct Scale {
     /// Mounts.
     pub mounts: u16,
     /// Locks that each of them holds for itself.
     pub locks: u32,
 }
 
-/// How it went, in virtual time.
+/// The results, in virtual time.
 #[derive(Debug, Clone, Copy)]
 pub struct Took {
     /// Locks granted to all mounts before the leader was killed.
     pub granted: u64,
-    /// From the start until all were.
+    /// From the start until all locks were granted.
     pub gathering: Duration,
-    /// From the kill until another took office.
+    /// From the kill until another leader served.
     pub election: Duration,
     /// From then on until it had welcomed all mounts.
     pub welcome: Duration,
-    /// Until all had told it what they hold, and were granted more.
+    /// From the election until all mounts had reported their locks and were granted one more.
     pub recovery: Duration,
-    /// Locks they told it of.
+    /// Locks reported in recovery.
     pub recovered: u64,
-    /// The memory of a server of so many, in bytes.
+    /// Memory of one server, in bytes.
     pub server_bytes: usize,
 }
 
-/// A cluster of this size.
+/// A simulated cluster of a given size.
 pub struct Gathering {
     world: World,
-    crowd: Crowd,
+    scale: Scale,
     server_bytes: usize,
 }
 
-impl Crowd {
+impl Scale {
     fn limits(self) -> ClusterLimits {
         let each = self.locks + SHARED + 2;
         ClusterLimits {
@@ -97,7 +94,7 @@ impl Crowd {
         }
     }
 
-    /// The cluster, before anything has happened.
+    /// Builds the cluster.
     #[must_use]
     pub fn gather(self, seed: u64) -> Gathering {
         let volume = volume_of(self.limits());
@@ -110,32 +107,32 @@ impl Crowd {
             world.add_host("server", serving);
         }
         for me in 0..self.mounts {
-            world.add_host("mount", Holding { me, crowd: self, volume });
+            world.add_host("mount", Holding { me, scale: self, volume });
         }
-        Gathering { world, crowd: self, server_bytes }
+        Gathering { world, scale: self, server_bytes }
     }
 }
 
 impl Gathering {
-    /// Lets the mounts have their locks, kills the leader, and waits until all goes on.
+    /// Lets the mounts acquire their locks, kills the leader, and waits for recovery.
     ///
     /// # Errors
     ///
-    /// What took longer than an hour of virtual time, or was wrong.
+    /// A violation, or a phase that took more than an hour of virtual time.
     pub fn run(&mut self) -> Result<Took, Violation> {
-        let Crowd { mounts, locks } = self.crowd;
+        let Scale { mounts, locks } = self.scale;
         let each = locks + SHARED;
         self.until("all locks are granted", |holder| holder.granted() == each)?;
         let gathered = self.world.now();
         let first = leader(&self.world).expect("it has granted the locks");
         self.world.crash(first);
         let killed = self.world.now();
-        let led = self.world.run_until(PATIENCE, |world| leader(world).is_some())?;
-        self.demand(led, "nobody has taken over")?;
+        let led = self.world.run_until(TIMEOUT, |world| leader(world).is_some())?;
+        self.demand(led, "no server took over")?;
         let elected = self.world.now();
         self.until("all are welcomed", |holder| holder.servers == 2)?;
         let welcomed = self.world.now();
-        self.until("all go on", Holder::goes_on)?;
+        self.until("all have recovered", Holder::goes_on)?;
         let recovered = self.holders().map(|holder| holder.reported).sum();
         Ok(Took {
             granted: u64::from(each) * u64::from(mounts),
@@ -149,7 +146,7 @@ impl Gathering {
     }
 
     fn demand(&self, holds: bool, what: &str) -> Result<(), Violation> {
-        let violation = Violation { at: self.world.now(), checker: "crowd", what: what.to_owned() };
+        let violation = Violation { at: self.world.now(), checker: "scale", what: what.to_owned() };
         if holds { Ok(()) } else { Err(violation) }
     }
 
@@ -158,8 +155,8 @@ impl Gathering {
     }
 
     fn until(&mut self, what: &str, so: impl Fn(&Holder) -> bool) -> Result<(), Violation> {
-        let mounts = SERVERS..SERVERS + self.crowd.mounts;
-        // Whoever was not so when it was looked at last is looked at first.
+        let mounts = SERVERS..SERVERS + self.scale.mounts;
+        // Checks first the host that failed the condition last time.
         let mut last = HostId(mounts.start);
         let is_so = |world: &World, host| world.guest::<Holder>(host).is_some_and(&so);
         let all = |world: &World| {
@@ -170,12 +167,12 @@ impl Gathering {
             last = other.unwrap_or(last);
             other.is_none()
         };
-        let done = self.world.run_until(PATIENCE, all)?;
-        self.demand(done, &format!("it is not so that {what}"))
+        let done = self.world.run_until(TIMEOUT, all)?;
+        self.demand(done, &format!("timed out waiting until {what}"))
     }
 }
 
-/// Who serves.
+/// The server that serves.
 fn leader(world: &World) -> Option<HostId> {
     let serves = |host: &HostId| {
         let server = world.guest::<Server<'static>>(*host);
@@ -187,7 +184,7 @@ fn leader(world: &World) -> Option<HostId> {
 /// A mount's program.
 struct Holding {
     me: u16,
-    crowd: Crowd,
+    scale: Scale,
     volume: Super,
 }
 
@@ -210,7 +207,7 @@ impl Program for Holding {
         boot.entropy.fill(&mut nonce);
         Box::new(Holder {
             me: self.me.into(),
-            crowd: self.crowd,
+            scale: self.scale,
             caller: Caller::carve(
                 &mut arena,
                 &LINK,
@@ -235,22 +232,22 @@ impl Program for Holding {
 /// A mount.
 struct Holder {
     me: u32,
-    crowd: Crowd,
+    scale: Scale,
     caller: Caller,
     entropy: Rng,
     /// Servers that have welcomed it.
     servers: u32,
-    /// The last of them knows what it holds: before, nothing may be asked.
+    /// Whether the current server has recovered its locks. No request may be sent before that.
     known: bool,
-    /// What is still to be asked for.
+    /// Locks still to request.
     wanted: VecDeque<(LockName, Mode)>,
     /// In the order in which it is reported.
     held: BTreeMap<Key, Held>,
-    /// What is to be said before anything is asked for.
+    /// Releases to send before any request.
     replies: VecDeque<ToServer>,
-    /// The neighbour's lock that the second server was asked for; whether it has granted it.
+    /// The neighbour's lock requested from the second server, and whether it was granted.
     more: Option<(LockName, bool)>,
-    /// Locks that a server was told of.
+    /// Locks reported in recovery.
     reported: u64,
     actions: VecDeque<Action<'static>>,
 }
@@ -272,7 +269,7 @@ impl Holder {
 
     /// A lock that this mount has for itself.
     fn own(&self, mount: u32, at: u32) -> LockName {
-        lock(SHARED + mount * self.crowd.locks + at)
+        lock(SHARED + mount * self.scale.locks + at)
     }
 
     fn on_up(&mut self, renewed: bool) {
@@ -280,12 +277,12 @@ impl Holder {
         self.known &= !renewed;
         match (renewed, self.servers) {
             (true, 1) => {
-                let own = (0..self.crowd.locks).map(|at| (self.own(self.me, at), Mode::Write));
+                let own = (0..self.scale.locks).map(|at| (self.own(self.me, at), Mode::Write));
                 let shared = (0..SHARED).map(|at| (lock(at), Mode::Read));
                 self.wanted = shared.chain(own).collect();
             }
             (true, 2) => {
-                let name = self.own((self.me + 1) % u32::from(self.crowd.mounts), 0);
+                let name = self.own((self.me + 1) % u32::from(self.scale.mounts), 0);
                 self.more = Some((name, false));
                 self.wanted.push_back((name, Mode::Write));
             }
@@ -362,7 +359,7 @@ impl Node<'static> for Holder {
 
     fn step(&mut self, now: Instant) -> More {
         let evicted = self.caller.step(now, &mut self.actions);
-        assert!(!evicted, "all are heard");
+        assert!(!evicted, "no mount is evicted");
         self.caller.dial(now, &mut self.actions);
         while let Some(event) = self.caller.session.poll_event() {
             match event {

@@ -1,14 +1,12 @@
-//! Stories: clusters to which one thing happens, told so that a certain mistake can't be missed.
+//! Scripted scenarios: deterministic cluster runs, each built to expose certain mutants.
 //!
-//! Each is true of clusters that make no mistake; with the mistake it is told for, a checker finds
-//! something. What happens is the same each time.
+//! Each passes on unmodified code, and a checker reports a violation when one of its mutants is
+//! active.
 //!
 //! # Invariants
 //!
-//! * A story needs nothing of chance but the ordinary jitter of devices and networks: whatever goes
-//!   wrong in it is said in it.
-//!
-//! What this module deliberately doesn't know: which mistakes there are.
+//! * The only randomness is the ordinary jitter of devices and networks. The script injects every
+//!   fault.
 
 mod calls;
 mod copies;
@@ -28,17 +26,17 @@ use outrider_core::server::{MergeCounters, Server};
 use std::ops::Range;
 use std::time::Duration;
 
-/// A story.
+/// A scripted scenario.
 #[derive(Debug, Clone, Copy)]
-pub struct Story {
-    /// What it is about.
+pub struct Script {
+    /// The name that `sim --script` takes and that documents quote.
     pub name: &'static str,
-    /// Tells it; what a checker found, if anything.
-    pub tell: fn() -> Result<(), Violation>,
+    /// Runs the script. Returns the violation found, if any.
+    pub run: fn() -> Result<(), Violation>,
 }
 
-/// All of them.
-pub const ALL: &[Story] = &[
+/// All scripted scenarios.
+pub const ALL: &[Script] = &[
     FAIR_WEATHER,
     MOUNTS_MERGE_NOTHING,
     MOUNT_STOPPED_MERGING,
@@ -53,10 +51,10 @@ pub const ALL: &[Story] = &[
     MOUNT_NOT_FENCED,
     WELCOMES_LOST,
     FAIR_READING,
-    MOUNT_CUT_OFF,
-    MOUNT_CUT_OFF_BRIEFLY,
-    BELIEVER_CUT_OFF,
-    BELIEVER_LEAVES,
+    MOUNT_PARTITIONED,
+    MOUNT_PARTITIONED_BRIEFLY,
+    CACHING_MOUNT_EVICTED,
+    CACHING_MOUNT_LEAVES,
     MAPPED_AND_WRITTEN,
     TOLD_AND_PAGING,
     KERNEL_CACHES,
@@ -91,24 +89,24 @@ pub const ALL: &[Story] = &[
     journals::syncfs::UNMOUNT_IN_OUTAGE,
 ];
 
-/// Nothing goes wrong.
-pub const FAIR_WEATHER: Story = Story { name: "nothing goes wrong", tell: fair_weather };
+/// No faults.
+pub const FAIR_WEATHER: Script = Script { name: "nothing goes wrong", run: fair_weather };
 
 fn fair_weather() -> Result<(), Violation> {
     run(&mut server::quiet(1, &[]), SECOND * 30)
 }
 
-/// Nothing goes wrong, and no mount merges anything.
-pub const MOUNTS_MERGE_NOTHING: Story =
-    Story { name: "the leader merges by itself", tell: mounts_merge_nothing };
+/// No faults, and the mounts accept no compactions.
+pub const MOUNTS_MERGE_NOTHING: Script =
+    Script { name: "the leader compacts locally", run: mounts_merge_nothing };
 
 fn mounts_merge_nothing() -> Result<(), Violation> {
     run(&mut server::unhelped(1), SECOND * 30)
 }
 
-/// Mounts are stopped while they merge, not for so long that anybody else is asked for the same.
-pub const MOUNT_STOPPED_MERGING: Story =
-    Story { name: "a mount is stopped while it merges", tell: mount_stopped_merging };
+/// Mounts are paused during a compaction, too briefly for it to be reassigned.
+pub const MOUNT_STOPPED_MERGING: Script =
+    Script { name: "a mount is paused during a compaction", run: mount_stopped_merging };
 
 fn mount_stopped_merging() -> Result<(), Violation> {
     let mut world = server::quiet(7, &[]);
@@ -127,13 +125,13 @@ fn mount_stopped_merging() -> Result<(), Violation> {
     Ok(())
 }
 
-/// Leaders are stopped one after the other while a root is under way, which lands long after.
-pub const LEADER_STOPPED_AT_ROOT: Story =
-    Story { name: "a leader's root lands a minute late", tell: || leader_stopped(is_root, 2..6) };
+/// Successive leaders are paused with a root write in flight, which lands much later.
+pub const LEADER_STOPPED_AT_ROOT: Script =
+    Script { name: "a leader's root lands a minute late", run: || leader_stopped(is_root, 2..6) };
 
-/// The same while a commit's blocks are under way.
-pub const LEADER_STOPPED_AT_BLOCK: Story =
-    Story { name: "a leader's blocks land a minute late", tell: || leader_stopped(is_block, 2..3) };
+/// Leaders are paused with a commit's block writes in flight, which land much later.
+pub const LEADER_STOPPED_AT_BLOCK: Script =
+    Script { name: "a leader's blocks land a minute late", run: || leader_stopped(is_block, 2..3) };
 
 fn is_root(blkno: u64) -> bool {
     (ROOT_BLKNO.0..FIRST_BLKNO.0).contains(&blkno)
@@ -144,7 +142,7 @@ fn is_block(blkno: u64) -> bool {
 }
 
 fn leader_stopped(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violation> {
-    // How many commits the next leader has made when the write lands differs from seed to seed.
+    // The seed varies how many commits the next leader has made when the write lands.
     for seed in seeds {
         let mut world = server::quiet(seed, &[Fault::DiskHeldWrite]);
         for _ in 0..4 {
@@ -157,16 +155,18 @@ fn leader_stopped(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violatio
     Ok(())
 }
 
-/// A leader is stopped in the middle of a merge, loses its office to another, and leads again when
-/// that one is stopped, without having been started anew.
-pub const LEADER_STOPPED_MERGING: Story =
-    Story { name: "a leader is stopped while it merges, and leads again", tell: stopped_merging };
+/// A leader is paused during a compaction and deposed. When its successor is paused it leads again,
+/// without a restart.
+pub const LEADER_STOPPED_MERGING: Script = Script {
+    name: "a leader is paused during a compaction, and leads again",
+    run: stopped_merging,
+};
 
 fn stopped_merging() -> Result<(), Violation> {
     let mut world = server::unhelped(7);
     run(&mut world, SECOND * 5)?;
     let first = leader(&world).expect("nothing has gone wrong");
-    // What a merge writes, it has taken space for.
+    // A compaction that writes has allocated space.
     let mut before = merging(&world, first);
     world.run_until(MINUTE, |world| {
         let now = merging(world, first);
@@ -187,9 +187,9 @@ fn merging(world: &World, host: HostId) -> MergeCounters {
     server.map_or_else(MergeCounters::default, |server| server.counters().merging)
 }
 
-/// The leader crashes, and one mount comes to the next one later than the others, in its lease.
-pub const LEADER_CRASHES: Story =
-    Story { name: "a mount comes late to a new leader", tell: leader_crashes };
+/// The leader crashes, and one mount reconnects later than the others, but within its lease.
+pub const LEADER_CRASHES: Script =
+    Script { name: "a mount comes late to a new leader", run: leader_crashes };
 
 fn leader_crashes() -> Result<(), Violation> {
     let mut world = server::quiet(3, &[]);
@@ -197,7 +197,7 @@ fn leader_crashes() -> Result<(), Violation> {
         run(&mut world, SECOND * 6)?;
         let Some(leader) = leader(&world) else { continue };
         let late = mounts().cycle().nth(turn).expect("there are some");
-        cut_off(&mut world, late, server::SERVERS, SECOND * 5);
+        partition(&mut world, late, server::SERVERS, SECOND * 5);
         world.crash(leader);
         run(&mut world, SECOND * 10)?;
         world.boot(leader);
@@ -205,9 +205,9 @@ fn leader_crashes() -> Result<(), Violation> {
     Ok(())
 }
 
-/// Leaders crash while a root is under way, of which some sectors land.
-pub const LEADER_CRASHES_AT_ROOT: Story =
-    Story { name: "a leader crashes in the middle of a root", tell: crashes_at_root };
+/// Leaders crash with a root write in flight, which is torn.
+pub const LEADER_CRASHES_AT_ROOT: Script =
+    Script { name: "a leader crashes in the middle of a root", run: crashes_at_root };
 
 fn crashes_at_root() -> Result<(), Violation> {
     let mut world = server::quiet(8, &[Fault::DiskTorn]);
@@ -221,10 +221,10 @@ fn crashes_at_root() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A leader goes on hearing mounts, which don't hear it. Then it crashes, and they ask the next one
-/// for what it has carried out.
-pub const ANSWERS_LOST: Story =
-    Story { name: "answers are lost, and their leader crashes", tell: answers_lost };
+/// A leader receives requests, but its replies are lost. Then it crashes, and the mounts resend
+/// requests that it has executed to its successor.
+pub const ANSWERS_LOST: Script =
+    Script { name: "answers are lost, and their leader crashes", run: answers_lost };
 
 fn answers_lost() -> Result<(), Violation> {
     let mut world = server::quiet(9, &[]);
@@ -240,24 +240,23 @@ fn answers_lost() -> Result<(), Violation> {
     Ok(())
 }
 
-/// What a leader and a mount say to each other is lost for so long that they connect again, and
-/// everything comes to its end.
-pub const CONNECTION_LOST: Story =
-    Story { name: "connections are lost within a term", tell: connection_lost };
+/// The leader and the mounts are partitioned long enough to reconnect. The cluster then settles.
+pub const CONNECTION_LOST: Script =
+    Script { name: "connections are lost within a term", run: connection_lost };
 
 fn connection_lost() -> Result<(), Violation> {
     let mut world = server::quiet(10, &[]);
     for _ in 0..3 {
         run(&mut world, SECOND * 3)?;
-        mounts().for_each(|mount| cut_off(&mut world, mount, server::SERVERS, SECOND * 5));
+        mounts().for_each(|mount| partition(&mut world, mount, server::SERVERS, SECOND * 5));
         run(&mut world, SECOND * 6)?;
     }
     world.settle(MINUTE * 2)
 }
 
-/// A mount is stopped for so long that it is evicted, with writes under way.
-pub const MOUNT_STOPPED: Story =
-    Story { name: "a mount is stopped and evicted", tell: mount_stopped };
+/// A mount with writes in flight is paused until it is evicted.
+pub const MOUNT_STOPPED: Script =
+    Script { name: "a mount is paused and evicted", run: mount_stopped };
 
 fn mount_stopped() -> Result<(), Violation> {
     let mut world = server::quiet(4, &[Fault::DiskHeldWrite]);
@@ -268,9 +267,9 @@ fn mount_stopped() -> Result<(), Violation> {
     run(&mut world, SECOND * 40)
 }
 
-/// The same, and nobody succeeds in cutting it off from the device.
-pub const MOUNT_NOT_FENCED: Story =
-    Story { name: "a mount is stopped, and fencing it fails", tell: mount_not_fenced };
+/// As [`MOUNT_STOPPED`], and every attempt to fence the mount fails.
+pub const MOUNT_NOT_FENCED: Script =
+    Script { name: "a mount is paused, and fencing it fails", run: mount_not_fenced };
 
 fn mount_not_fenced() -> Result<(), Violation> {
     let mut world = server::quiet(4, &[Fault::DiskHeldWrite]);
@@ -291,8 +290,8 @@ fn mount_not_fenced() -> Result<(), Violation> {
     Ok(())
 }
 
-/// Mounts greet for the first time, and don't hear the answer.
-pub const WELCOMES_LOST: Story = Story { name: "first welcomes are lost", tell: welcomes_lost };
+/// The replies to the mounts' first greetings are lost.
+pub const WELCOMES_LOST: Script = Script { name: "first welcomes are lost", run: welcomes_lost };
 
 fn welcomes_lost() -> Result<(), Violation> {
     let mut world = server::quiet(5, &[]);
@@ -305,7 +304,7 @@ fn welcomes_lost() -> Result<(), Violation> {
             greets = world.hosts().find(is_greeting);
             greets.is_some()
         })?;
-        // It has proven by now who it is; its record is not durable yet.
+        // The mount has authenticated by now; its record is not durable yet.
         run(&mut world, MILLI * 5)?;
         for server in servers() {
             world.block(server, greets.expect("mounts come"), SECOND * 6);
@@ -317,35 +316,35 @@ fn welcomes_lost() -> Result<(), Violation> {
         0 => Ok(()),
         _ => Err(Violation {
             at: world.now(),
-            checker: "story",
-            what: "a mount was evicted that had only just come".to_owned(),
+            checker: "script",
+            what: "a newly joined mount was evicted".to_owned(),
         }),
     }
 }
 
-/// Nothing goes wrong where numbers are looked up.
-pub const FAIR_READING: Story =
-    Story { name: "nothing goes wrong, and mounts read what others write", tell: fair_reading };
+/// The `register` scenario without faults.
+pub const FAIR_READING: Script =
+    Script { name: "nothing goes wrong, and mounts read what others write", run: fair_reading };
 
 fn fair_reading() -> Result<(), Violation> {
     run(&mut register::quiet(11), SECOND * 30)
 }
 
-/// A mount is cut off from all servers, and others go on to change what it remembers.
-pub const MOUNT_CUT_OFF: Story =
-    Story { name: "a mount is cut off and evicted", tell: || mount_cut_off(SECOND * 25) };
+/// A mount is partitioned from all servers, and other mounts change what it has cached.
+pub const MOUNT_PARTITIONED: Script =
+    Script { name: "a mount is partitioned and evicted", run: || mount_partitioned(SECOND * 25) };
 
-/// A mount is cut off for longer than its lease, and comes back before anybody evicts it.
-pub const MOUNT_CUT_OFF_BRIEFLY: Story =
-    Story { name: "a mount's lease is over for a while", tell: || mount_cut_off(SECOND * 6) };
+/// A mount is partitioned for longer than its lease, and returns before it is evicted.
+pub const MOUNT_PARTITIONED_BRIEFLY: Script =
+    Script { name: "a mount's lease expires temporarily", run: || mount_partitioned(SECOND * 6) };
 
-fn mount_cut_off(how_long: Duration) -> Result<(), Violation> {
-    // What the mount is asked for while it is cut off, and remembers, differs.
+fn mount_partitioned(how_long: Duration) -> Result<(), Violation> {
+    // The seed varies which cached values are read during the partition.
     for seed in 6..12 {
         let mut world = register::quiet(seed);
         for turn in 0..3 {
             run(&mut world, SECOND * 10)?;
-            cut_off(&mut world, HostId(register::SERVERS + turn), register::SERVERS, how_long);
+            partition(&mut world, HostId(register::SERVERS + turn), register::SERVERS, how_long);
             run(&mut world, how_long)?;
         }
         run(&mut world, SECOND * 10)?;
@@ -353,69 +352,69 @@ fn mount_cut_off(how_long: Duration) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A mount is cut off and evicted whose kernel goes by what it was told.
-pub const BELIEVER_CUT_OFF: Story = Story {
-    name: "a mount is evicted whose kernel remembers",
-    tell: kernel_cache::believer_cut_off,
+/// A mount is partitioned and evicted while its kernel caches entries.
+pub const CACHING_MOUNT_EVICTED: Script = Script {
+    name: "a mount is evicted with cached entries",
+    run: kernel_cache::caching_mount_evicted,
 };
 
-/// A mount leaves, and can't have its kernel forget what that was told.
-pub const BELIEVER_LEAVES: Story =
-    Story { name: "a mount leaves whose kernel remembers", tell: kernel_cache::believer_leaves };
+/// A mount leaves, and cannot invalidate its kernel's cache.
+pub const CACHING_MOUNT_LEAVES: Script =
+    Script { name: "a mount leaves with cached entries", run: kernel_cache::caching_mount_leaves };
 
 /// The mount's coherence module runs against model kernels, for a few seeds.
-pub const KERNEL_CACHES: Story =
-    Story { name: "hosts share what their kernels cache", tell: super::coherence::first_seeds };
+pub const KERNEL_CACHES: Script =
+    Script { name: "hosts share what their kernels cache", run: super::coherence::first_seeds };
 
-/// A recall waits for a thread that waits for a page.
-pub const TOLD_AND_PAGING: Story =
-    Story { name: "who was told of a file waits for its page", tell: pages::told_and_paging };
+/// An invalidation waits for a thread that waits for a page.
+pub const TOLD_AND_PAGING: Script =
+    Script { name: "an invalidation waits for a page fault", run: pages::told_and_paging };
 
-/// A file is written of which another host has pages, and asks for more.
-pub const MAPPED_AND_WRITTEN: Story =
-    Story { name: "a file is written that is mapped elsewhere", tell: pages::mapped_and_written };
+/// A file is written while another host has its pages cached and reads more.
+pub const MAPPED_AND_WRITTEN: Script =
+    Script { name: "a file is written that is mapped elsewhere", run: pages::mapped_and_written };
 
-/// A file is read into whose pages another host has stored, where all slots are taken.
-pub const STORED_AND_READ: Story =
-    Story { name: "a file is read that is stored into elsewhere", tell: pages::stored_and_read };
+/// A file is read while another host has dirty mapped pages of it and no free request slot.
+pub const STORED_AND_READ: Script =
+    Script { name: "a file is read that has dirty pages elsewhere", run: pages::stored_and_read };
 
-/// A block that a host has kept is written by another, and then partly zeroed by its own mount.
-pub const KEPT_AND_CHANGED: Story =
-    Story { name: "a block changes that was read ahead", tell: pages::kept_and_changed };
+/// A block in a host's readahead cache is written by another host, then partly zeroed locally.
+pub const KEPT_AND_CHANGED: Script =
+    Script { name: "a block changes that was read ahead", run: pages::kept_and_changed };
 
-/// A file is written while a read of it is at the disk.
-pub const READ_AND_PASSED: Story =
-    Story { name: "a write meets a read", tell: pages::read_and_passed };
+/// A file is written while a read of it is in flight.
+pub const READ_AND_PASSED: Script =
+    Script { name: "a write meets a read", run: pages::read_and_passed };
 
-/// A mount changes something while its last transaction is on its way, and others get on.
-pub const CHANGE_DURING_COMMIT: Story =
-    Story { name: "a change is made during a commit", tell: feeds::change_during_commit };
+/// A mount makes a change while its previous transaction is in flight, and others keep committing.
+pub const CHANGE_DURING_COMMIT: Script =
+    Script { name: "a change is made during a commit", run: feeds::change_during_commit };
 
 /// A copy of a volume in use is mounted, on the same network.
-pub const COPY_MOUNTED: Story =
-    Story { name: "a copy of a volume in use is mounted", tell: copies::copy_mounted };
+pub const COPY_MOUNTED: Script =
+    Script { name: "a copy of a volume in use is mounted", run: copies::copy_mounted };
 
-/// The same, and the copy has a server of its own, which nobody finds.
-pub const COPY_SERVED: Story =
-    Story { name: "a copy of a volume in use has a server", tell: copies::copy_served };
+/// As [`COPY_MOUNTED`], and the copy has its own server, which no mount finds.
+pub const COPY_SERVED: Script =
+    Script { name: "a copy of a volume in use has a server", run: copies::copy_served };
 
-/// A copy of a volume in use is read without a server, until it gets one.
-pub const COPY_READ: Story =
-    Story { name: "a copy of a volume in use is read as it is", tell: copies::copy_read };
+/// A copy of a volume in use has a snapshot mount, until a server starts on the copy.
+pub const COPY_READ: Script =
+    Script { name: "a copy of a volume in use has a snapshot mount", run: copies::copy_read };
 
-/// The device of a mount is exchanged for a copy of it.
-pub const DEVICE_EXCHANGED: Story =
-    Story { name: "a mount's device is exchanged for a copy", tell: copies::device_exchanged };
+/// A mount's device is swapped for a copy.
+pub const DEVICE_EXCHANGED: Script =
+    Script { name: "a mount's device is exchanged for a copy", run: copies::device_exchanged };
 
-/// The same, while the mount is about to hand over what it has changed.
-pub const DEVICE_EXCHANGED_AT_WORK: Story = Story {
-    name: "the device of a mount at work is exchanged for a copy",
-    tell: copies::device_exchanged_at_work,
+/// A mount's device is swapped for a copy just before the mount commits.
+pub const DEVICE_EXCHANGED_AT_WORK: Script = Script {
+    name: "a mount's device is exchanged during a commit",
+    run: copies::device_exchanged_at_work,
 };
 
-/// Nothing goes wrong, and older roots are read, slowly, while mounts write and merge.
-pub const READ_WHILE_WRITTEN: Story =
-    Story { name: "roots are read that are long left behind", tell: read_while_written };
+/// No faults; slow readers pin old roots while mounts write and compact.
+pub const READ_WHILE_WRITTEN: Script =
+    Script { name: "old roots are read during writes", run: read_while_written };
 
 fn read_while_written() -> Result<(), Violation> {
     let (mut world, log) = readers::quiet(12);
@@ -423,8 +422,8 @@ fn read_while_written() -> Result<(), Violation> {
     match log.borrow().whole {
         0..2 => Err(Violation {
             at: world.now(),
-            checker: "story",
-            what: format!("hardly a root was read: {:?}", log.borrow()),
+            checker: "script",
+            what: format!("too few roots were read: {:?}", log.borrow()),
         }),
         _ => Ok(()),
     }
@@ -442,7 +441,7 @@ fn mounts() -> impl Iterator<Item = HostId> + Clone {
     (server::SERVERS..server::SERVERS + server::MOUNTS).map(HostId)
 }
 
-/// Runs until a leader writes such a block: which one.
+/// Runs until a leader writes a block that matches `at`. Returns that leader.
 fn writing_leader(world: &mut World, at: fn(u64) -> bool) -> Result<HostId, Violation> {
     let mut writer = None;
     world.run_until(MINUTE, |world| {
@@ -454,14 +453,14 @@ fn writing_leader(world: &mut World, at: fn(u64) -> bool) -> Result<HostId, Viol
     Ok(writer.expect("leaders write"))
 }
 
-fn cut_off(world: &mut World, mount: HostId, servers: u16, how_long: Duration) {
+fn partition(world: &mut World, mount: HostId, servers: u16, how_long: Duration) {
     for server in (0..servers).map(HostId) {
         world.block(server, mount, how_long);
         world.block(mount, server, how_long);
     }
 }
 
-/// The server that leads, if one does and runs.
+/// The leader, if there is one and it is running.
 fn leader(world: &World) -> Option<HostId> {
     world.hosts().find(|host| {
         let server = world.guest::<Server<'static>>(*host).filter(|_| world.is_running(*host));

@@ -1,12 +1,12 @@
-//! Damage is detected: two machines write blocks that say what they are, and read each other's.
+//! Corruption detection: two hosts write self-describing blocks, and read each other's.
 //!
-//! It exists to prove that the simulator damages blocks, and only when it says so.
+//! It tests that the simulator corrupts blocks, and only when it reports doing so.
 //!
 //! # Invariants
 //!
 //! * A block holds its own address, its writer and a version under a checksum.
-//! * A machine knows the last version it has written in this life of each of its own blocks; a read
-//!   that gives an older one, or no valid block at all, is counted as detected damage.
+//! * A host knows the last version that it has written to each of its blocks since it booted. A
+//!   read that returns an older one, or no valid block, counts as detected corruption.
 
 use crate::check::scrub::Scrubs;
 use crate::scenario::Scenario;
@@ -34,7 +34,7 @@ pub const GOAL: u64 = 300;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "scrub",
-    demands,
+    required_faults,
     demanded_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
@@ -43,7 +43,7 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE,
 };
 
-/// The faults that damage what a read returns.
+/// The faults that corrupt what a read returns.
 pub const DAMAGE: [Fault; 5] = [
     Fault::DiskRot,
     Fault::DiskRotOnce,
@@ -52,7 +52,7 @@ pub const DAMAGE: [Fault; 5] = [
     Fault::DiskTornRead,
 ];
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     let others = [
         Fault::DiskBadBlock,
         Fault::DiskError,
@@ -67,7 +67,7 @@ fn demands() -> FaultSet {
 fn world(seed: u64) -> World {
     let blocks = HOSTS * AREA_BLOCKS;
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 1,
         blocks_damaged_max: 4,
         damageable: 0..blocks,
@@ -116,7 +116,7 @@ pub struct Scrubber {
     free: Vec<&'static mut Block>,
     /// The version of each own block that must at least be there.
     written: BTreeMap<u64, u64>,
-    /// What is at the disk, by address: the version written, or none for a read.
+    /// Requests in flight, by address: the version being written, or `None` for a read.
     busy: BTreeMap<u64, Option<u64>>,
     version: u64,
     flush_at: Instant,
@@ -128,7 +128,7 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// Good reads, detected damage, failed requests.
+    /// Good reads, detected corruptions, failed requests.
     #[must_use]
     pub fn tally(&self) -> (u64, u64, u64) {
         (self.reads, self.detected, self.errors)
@@ -157,11 +157,11 @@ impl Scrubber {
                     Some((at, version)) if at == blkno && Some(version) >= floor => {
                         self.reads += 1;
                     }
-                    // Never written by anybody, as far as this machine knows.
+                    // Never written, as far as this host knows.
                     None if floor.is_none() && block.0 == Block::ZERO.0 => self.reads += 1,
                     Some(_) | None => {
                         self.detected += 1;
-                        // The damage is known now, and not to be counted again.
+                        // Counts the corruption only once.
                         self.written.remove(&blkno);
                     }
                 }
@@ -187,7 +187,7 @@ impl Node<'static> for Scrubber {
     }
 
     fn poll_action(&mut self) -> Option<Action<'static>> {
-        // What is cached can't rot.
+        // Only flushed blocks can rot.
         if std::mem::take(&mut self.flush_due) {
             let op = BlockOp::Flush;
             return Some(Action::Block(BlockRequest { tag: Tag(u64::MAX), op }));

@@ -1,18 +1,18 @@
-//! Three voters, one of which is the metadata server, and mounts that speak the bare protocol.
+//! Three voters, one of which is the metadata server, and minimal mounts that speak the wire
+//! protocol directly.
 //!
-//! Each mount greets, borrows space, writes the blocks of its runs to the device, flushes, and
-//! records them in numbered transactions that also free some of the data it used before. The server
-//! merges the runs, a few at a time, so that much of that happens in a short run. After a
-//! number of those it says farewell, and comes back as another client. The servers take turns as
-//! they crash, pause and come back.
+//! Each mount greets, borrows space, writes and flushes its runs, and commits them in numbered
+//! transactions that also free some of its earlier data. The server compacts a few runs at a time,
+//! so that a short simulation has many compactions. After several transactions the mount says
+//! farewell and returns as a new client. Leadership moves as the servers crash, pause and restart.
 //!
 //! # Invariants
 //!
-//! * A request is logged before it is sent, and sent again unchanged: what a number stands for is
-//!   known to the checker whatever becomes of the mount.
+//! * A request is logged before it is sent, and is resent unchanged. The checker thus knows the
+//!   contents of each request number even if the mount crashes.
 //!
-//! A voter that crashed writes nothing late: whoever starts a voter answers for it that the I/O of
-//! the one before has ended. One that was paused does.
+//! A crashed voter has no late writes, because starting a voter requires that its predecessor's I/O
+//! has ended. A paused voter does have them.
 
 mod compact;
 mod locking;
@@ -77,11 +77,11 @@ pub const SERVERS: u16 = 3;
 /// Mounts.
 pub const MOUNTS: u16 = 3;
 const PORT: u16 = 7000;
-/// Clients whose record may be there at once: a mount that crashes leaves one behind.
+/// The most client records at once. A mount that crashes leaves its record.
 const CLIENTS: u16 = 200;
 /// Transactions before a farewell.
 const TRANSACTIONS: u64 = 12;
-/// Farewells that each mount has to come to after faults have stopped.
+/// Farewells that each mount must complete after faults have stopped.
 pub const FAREWELLS: u64 = 2;
 
 /// Locks that each must have been granted after it booted last.
@@ -90,7 +90,7 @@ pub const GRANTS: u64 = 30;
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "server",
-    demands,
+    required_faults,
     demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, REFUSED, REJECTED, LATE, UNKNOWN],
     goals: &[
         ("commits confirmed", 100_000),
@@ -104,7 +104,7 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE.saturating_mul(4),
 };
 
-fn demands() -> FaultSet {
+fn required_faults() -> FaultSet {
     FaultSet::harmless()
 }
 
@@ -114,7 +114,7 @@ pub fn volume() -> Super {
     volume_of(ClusterLimits::standard())
 }
 
-/// The same for as many mounts and locks.
+/// The volume with these cluster limits.
 pub(super) fn volume_of(limits: ClusterLimits) -> Super {
     let mut voters = [None; 7];
     for host in 0..SERVERS {
@@ -136,7 +136,7 @@ pub(super) fn volume_of(limits: ClusterLimits) -> Super {
 
 fn world(seed: u64) -> World {
     let promise = Promise {
-        survives: demands(),
+        survives: required_faults(),
         hosts_impaired_max: 3,
         blocks_damaged_max: 0,
         damageable: 0..0,
@@ -144,20 +144,20 @@ fn world(seed: u64) -> World {
     populate(World::new(seed, promise, formatted(&volume())), &Setting::ordinary(Manners::Any)).0
 }
 
-/// The same machines; nothing goes wrong by itself, but of these faults each that can happen does.
-/// What mounts are asked to merge they merge.
+/// The same hosts without random faults. The given faults occur at every opportunity, and mounts
+/// run every compaction that they are assigned.
 #[must_use]
 pub fn quiet(seed: u64, faults: &[Fault]) -> World {
     quiet_with(seed, faults, Manners::Good)
 }
 
-/// The same with mounts that begin what they are asked to merge, and never say what came of it.
+/// As [`quiet`], with mounts that accept compactions and never report a result.
 #[must_use]
 pub fn unanswered(seed: u64) -> World {
     quiet_with(seed, &[], Manners::Silent)
 }
 
-/// The same with mounts that merge nothing, so that the servers do it by themselves.
+/// As [`quiet`], with mounts that accept no compactions, so the servers compact locally.
 #[must_use]
 pub fn unhelped(seed: u64) -> World {
     quiet_with(seed, &[], Manners::Idle)
@@ -172,21 +172,21 @@ fn quiet_with(seed: u64, faults: &[Fault], manners: Manners) -> World {
     populate(world, &Setting::ordinary(manners)).0
 }
 
-/// What differs between worlds of these machines.
+/// Parameters of a world with these hosts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setting {
     pub(super) manners: Manners,
     pub(super) mounts: u16,
-    /// Clients whose record may be there at once.
+    /// The most client records at once.
     pub(super) clients: u16,
-    /// A mount that is not heard for so long is evicted.
+    /// A mount that is unresponsive for this long is evicted.
     pub(super) recovery: Duration,
-    /// For how long the locks of who was evicted are kept from others.
+    /// How long the locks of an evicted client are retained.
     pub(super) io_lifetime: Duration,
-    /// Mounts say on which machine they are. They never say that it was booted anew: what was
-    /// under way before that may land after it.
+    /// Whether mounts send their machine id. They never send a new boot id, because I/O from before
+    /// a reboot may land after it.
     pub(super) names_machines: bool,
-    /// A mount rests so long before it does the next thing.
+    /// Delay between a mount's steps.
     pub(super) rest: Duration,
     /// Data blocks of a transaction at the most.
     pub(super) data_blocks: u64,
@@ -206,13 +206,13 @@ impl Setting {
         }
     }
 
-    /// How long a mount that was heard may go on.
+    /// A mount's lease duration.
     fn lease(&self) -> Duration {
         self.recovery * 7 / 12
     }
 }
 
-/// Adds the machines, and who looks at them; and the log of what mounts ask.
+/// Adds the hosts and the checkers. Also returns the log of the mounts' requests.
 pub(super) fn populate(mut world: World, setting: &Setting) -> (World, Rc<RefCell<Log>>) {
     let log = Rc::new(RefCell::new(Log::of_lease(setting.lease())));
     let Setting { recovery, io_lifetime, .. } = *setting;
@@ -354,7 +354,7 @@ const LINK: ClientSessionLimits = ClientSessionLimits {
     line: LineLimits::MIN,
 };
 
-/// What the session, the watcher and the runs are carved from.
+/// Carves a mount, with its session, quorum watcher and run builder.
 fn carve(
     arena: &mut Arena<'static>,
     nonce: [u8; 16],
@@ -416,10 +416,10 @@ impl Program for Mounting {
     }
 }
 
-/// What a mount is about to do.
+/// A mount's next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Learns its first transaction.
+    /// Fetches the sequence number of its first transaction.
     Root,
     Loan,
     /// Writes the blocks of its next transaction.
@@ -429,16 +429,16 @@ enum State {
     Farewell,
 }
 
-/// What a mount has borrowed, and used.
+/// A mount's borrowed and used space.
 #[derive(Debug, Default)]
 struct Have {
     data: Vec<(u64, u64)>,
     runs: Vec<(u64, u64)>,
     run_ids: Vec<(u64, u64)>,
     used: Vec<(u64, u64)>,
-    /// It has said that its blocks for data come back.
+    /// It has promised to return its data blocks.
     recalled: bool,
-    /// The transaction under way.
+    /// The transaction in flight.
     next: Option<Planned>,
 }
 
@@ -458,7 +458,7 @@ impl Planned {
         runs.chain(self.used.iter().flat_map(|&(start, len)| start..start + len)).collect()
     }
 
-    /// What a block is to hold, if it is one of a run.
+    /// The contents of a block, if it belongs to a run.
     fn block(&self, blkno: u64) -> Option<&Block> {
         self.runs.iter().find_map(|run| run.blocks.get(&blkno))
     }
@@ -475,7 +475,7 @@ pub struct Mount {
     nonce: [u8; 16],
     boots: u32,
     state: State,
-    /// A request, or I/O, is under way.
+    /// Whether a request or I/O is in flight.
     waits: bool,
     seq: Seq,
     transactions: u64,
@@ -486,9 +486,9 @@ pub struct Mount {
     locking: Locking,
     setting: Setting,
     stepped: Instant,
-    /// A server has said so.
+    /// Whether a server has reported it as evicted.
     evicted: bool,
-    /// I/O is under way.
+    /// Whether I/O is in flight.
     is_writing: bool,
     actions: VecDeque<Action<'static>>,
     next_at: Instant,
@@ -496,7 +496,7 @@ pub struct Mount {
 
 const TAG_DATA: Tag = Tag(1000);
 
-/// Takes up to `count` numbers from the front of what there is.
+/// Takes up to `count` numbers from the first extent.
 fn cut(from: &mut Vec<(u64, u64)>, count: u64) -> Option<(u64, u64)> {
     let (start, len) = from.first_mut()?;
     let taken = (*start, count.min(*len));
@@ -519,7 +519,7 @@ fn records(pool: Pool, of: &[(u64, u64)]) -> Vec<PoolPartRecord> {
 }
 
 impl Mount {
-    /// Whether it has not been welcomed by anybody yet, and somebody is about to.
+    /// Whether its first greeting is in progress.
     #[must_use]
     pub fn is_greeting(&self) -> bool {
         self.caller.is_greeting()
@@ -537,13 +537,13 @@ impl Mount {
         !self.compacting.is_idle()
     }
 
-    /// Farewells said in this life.
+    /// Farewells since it booted.
     #[must_use]
     pub fn farewells(&self) -> u64 {
         self.farewells
     }
 
-    /// What it is doing, for people.
+    /// Its state, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let client = self.caller.session.client();
@@ -553,35 +553,35 @@ impl Mount {
         format!("{client:?} {state:?} waits {} up {up} {grants} locks, {waiting:?}", self.waits)
     }
 
-    /// Locks granted in this life.
+    /// Locks granted since it booted.
     #[must_use]
     pub fn grants(&self) -> u64 {
         self.locking.grants
     }
 
-    /// Whether it has said farewell: it has nothing any more.
+    /// Whether it has sent its farewell, and so holds nothing.
     fn is_leaving(&self) -> bool {
         self.caller.session.is_parted() || self.state == State::Farewell && self.waits
     }
 
-    /// Whether it says nothing new any more.
+    /// Whether it has stopped sending new requests.
     fn is_going(&self) -> bool {
         self.state == State::Farewell || self.caller.session.is_parted()
     }
 
-    /// What it holds, whatever its lease.
+    /// The locks that it holds, even if its lease has expired.
     pub fn held(&self) -> impl Iterator<Item = (LockName, Mode)> + '_ {
         self.locking.held().filter(|_| !self.is_leaving())
     }
 
-    /// Whether it uses this nameless inode.
+    /// Whether it uses this orphan inode.
     #[must_use]
     pub fn uses(&self, ino: u64) -> bool {
         !self.is_leaving() && self.locking.uses().contains(&ino)
     }
 
-    /// When the question was made, on its clock, that its lease counts from, and the question under
-    /// way.
+    /// When it sent the renewal that its lease counts from, and the one in flight, on its own
+    /// clock.
     #[must_use]
     pub fn renewals(&self) -> (Instant, Option<Instant>) {
         self.locking.renewals()
@@ -627,7 +627,7 @@ impl Mount {
         true
     }
 
-    /// Starts what the state asks for.
+    /// Starts the request or I/O of the current state.
     fn start(&mut self) {
         match self.state {
             State::Root => self.waits = self.caller.session.request(&ClientRequest::Root).is_ok(),
@@ -688,7 +688,8 @@ impl Mount {
                 self.waits = true;
             }
             State::Farewell => {
-                // What was taken before must have been acknowledged, and nothing be under way.
+                // A farewell requires that all received messages are acknowledged and nothing is in
+                // flight.
                 self.compacting.close();
                 self.waits = self.compacting.is_idle()
                     && self.caller.session.request(&ClientRequest::Farewell).is_ok();
@@ -699,7 +700,7 @@ impl Mount {
         }
     }
 
-    /// Writes the next block: of a run, or who it belongs to, all over.
+    /// Writes the next block: a run's block, or a data block filled with its owner's stamp.
     fn write_next(&mut self) {
         let Some(&blkno) = self.writes.front() else {
             self.state = State::Flushing;
@@ -732,21 +733,21 @@ impl Mount {
         }
     }
 
-    /// A failed flush says nothing of what was written before.
+    /// Rewrites everything: after a failed flush, earlier writes may be lost.
     fn restart_writes(&mut self) {
         let planned = self.have.next.as_ref().expect("planned");
         self.writes = planned.blocks();
         self.state = State::Writing;
     }
 
-    /// Takes note of what is lent, for the checker.
+    /// Records the unused loans for the checker.
     fn note_lent(&self, log: &mut Log) {
         if let Some(client) = self.caller.session.client() {
             log.has(client, self.have.data.iter().chain(&self.have.runs));
         }
     }
 
-    /// Takes what is about locks and nameless inodes. Whether it was.
+    /// Handles the next message if it is about locks or orphans. Returns whether it was.
     fn on_lock_message(&mut self, now: Instant) -> bool {
         let client = self.caller.session.client().unwrap_or_default();
         let log = Rc::clone(&self.log);
@@ -867,7 +868,7 @@ impl Mount {
             },
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {
                 log.refused(client, error);
-                // The volume is full of what mounts that crashed have left: go home.
+                // The volume is full of what crashed mounts have left, so this mount leaves.
                 if self.state == State::Loan {
                     self.state = State::Farewell;
                 }

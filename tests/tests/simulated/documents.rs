@@ -1,4 +1,5 @@
-//! What the documents name is there: pages, headings, files, tests, mistakes, stories, scenarios.
+//! Checks that everything the documents refer to exists: pages, headings, files, tests, mutants,
+//! scripts and scenarios.
 #![allow(clippy::unwrap_used)] // A test that can't go on has failed.
 
 use outrider_core::mutant::Mutant;
@@ -6,7 +7,7 @@ use outrider_tests::scenario::{Scenario, scripted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-/// The documents that say what shows something. The first two are tables, a line for each.
+/// The documents that cite tests as evidence. The first two are tables with one claim a row.
 const DOCUMENTS: &[&str] = &[
     "docs/internals/lineage.md",
     "docs/internals/traps.md",
@@ -29,7 +30,7 @@ fn read(document: &str) -> String {
     std::fs::read_to_string(root().join(document)).unwrap()
 }
 
-/// A source file: where it stands, and what it says.
+/// A source file's path and text.
 struct Source {
     path: String,
     text: String,
@@ -74,21 +75,20 @@ fn collect(at: &Path, found: &mut Vec<Source>) {
     }
 }
 
-/// What stands between such marks, in order, and what stands before each.
+/// Each span between a pair of `mark`s, in order, with the text before it.
 fn quoted(text: &str, mark: char) -> impl Iterator<Item = (&str, &str)> {
     let mut parts = text.split(mark);
     std::iter::from_fn(move || Some((parts.next()?, parts.next()?)))
 }
 
-/// The modules, and the name, if it is one of a test: tests are called by a sentence.
+/// Splits a word into modules and name, if it looks like a test name: four or more words.
 fn as_test(word: &str) -> Option<(&str, &str)> {
     let (modules, name) = word.rsplit_once("::").unwrap_or(("", word));
     let plain = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
     (plain && name.matches('_').count() >= 3).then_some((modules, name))
 }
 
-/// Whether what stands between backquotes is there, if it names something. A test that follows a
-/// file is one of that file.
+/// Whether a backquoted reference exists. A test that follows a file must be in that file.
 fn is_there(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
     if let Some(mutant) = word.strip_prefix("Mutant::") {
         return Mutant::ALL.iter().any(|known| format!("{known:?}") == mutant);
@@ -103,7 +103,7 @@ fn is_there(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
     places.any(|at| at.has(modules, test))
 }
 
-/// What is named in a line and isn't there.
+/// The references in a line that do not exist.
 fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
     let mut found = Vec::new();
     let mut file = None;
@@ -116,14 +116,14 @@ fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
         }
         file = Some(word).filter(|word| word.ends_with(".rs"));
     }
-    let told = quoted(line, '"').filter(|(before, _)| before.ends_with("story "));
-    let told = told.map(|(_, story)| story);
-    found.extend(told.filter(|name| scripted::ALL.iter().all(|story| story.name != *name)));
+    let cited = quoted(line, '"').filter(|(before, _)| before.ends_with("script "));
+    let cited = cited.map(|(_, script)| script);
+    found.extend(cited.filter(|name| scripted::ALL.iter().all(|script| script.name != *name)));
     found
 }
 
 #[test]
-fn what_documents_name_is_there() {
+fn references_in_documents_exist() {
     let sources = sources();
     let mut named = 0;
     for document in DOCUMENTS {
@@ -137,28 +137,28 @@ fn what_documents_name_is_there() {
 }
 
 #[test]
-fn what_is_not_there_is_noticed() {
+fn missing_references_are_reported() {
     let sources = sources();
     for line in [
-        "by `a_test_that_nobody_has_written`",
-        "by `quorum::tests::a_mount_comes_and_goes`",
-        "by `tests/tests/simulated/cluster/server.rs`: `a_mount_comes_and_goes`",
-        "by `Mutant::Nobody`",
+        "by `test_that_does_not_exist`",
+        "by `quorum::tests::mount_unmount_and_remount`",
+        "by `tests/tests/simulated/cluster/server.rs`: `mount_unmount_and_remount`",
+        "by `Mutant::Missing`",
         "in `tests/tests/nothing.rs`",
         "in the scenario `nothing`",
-        "the story \"nobody tells this\"",
+        "the script \"does not exist\"",
     ] {
         assert_eq!(missing(line, &sources).len(), 1, "{line}");
     }
     assert!(
-        missing("`tests/tests/simulated/cluster/mount.rs`: `a_mount_comes_and_goes`", &sources)
+        missing("`tests/tests/simulated/cluster/mount.rs`: `mount_unmount_and_remount`", &sources)
             .is_empty()
     );
 }
 
-/// Each line of the tables of behaviours and traps names what shows it.
+/// Each row of the tables of behaviours and pitfalls cites its evidence.
 #[test]
-fn each_behaviour_and_each_trap_is_shown_by_something() {
+fn each_behaviour_and_pitfall_cites_evidence() {
     for document in &DOCUMENTS[..2] {
         let text = read(document);
         let is_row = |line: &&str| line.starts_with("| S") || line.starts_with("| T");
@@ -174,7 +174,7 @@ fn each_behaviour_and_each_trap_is_shown_by_something() {
     }
 }
 
-/// Files of the project, and its directories with a slash behind them, from its root.
+/// The project's files and directories, relative to its root. Directories end with a slash.
 fn files() -> BTreeSet<String> {
     let (mut found, mut dirs) = (BTreeSet::new(), vec![root()]);
     while let Some(dir) = dirs.pop() {
@@ -195,7 +195,7 @@ fn files() -> BTreeSet<String> {
     found
 }
 
-/// A document without what stands between lines of backquotes: that is no text.
+/// A document without its fenced code blocks.
 fn prose(text: &str) -> String {
     let mut is_code = false;
     let is_prose = |line: &&str| {
@@ -206,13 +206,13 @@ fn prose(text: &str) -> String {
     text.lines().filter(is_prose).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Where the links of a text lead.
+/// The targets of a text's links.
 fn links(text: &str) -> Vec<&str> {
     let after = text.split("](").skip(1);
     after.map(|rest| rest.split_once(')').map_or(rest, |(target, _)| target)).collect()
 }
 
-/// What a link must say to lead to a heading: as GitHub makes it.
+/// The anchors of a text's headings, as GitHub generates them.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut times = BTreeMap::<String, u32>::new();
     let headings = text.lines().filter(|line| line.starts_with('#'));
@@ -227,7 +227,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// The path from the root that a link means, if it doesn't lead out of the project.
+/// Resolves a link to a path from the root, unless it leaves the project.
 fn target(document: &str, link: &str) -> Option<String> {
     let mut path = PathBuf::new();
     for part in Path::new(document).parent()?.join(link).components() {
@@ -241,7 +241,7 @@ fn target(document: &str, link: &str) -> Option<String> {
     Some(path.to_str()?.to_owned())
 }
 
-/// Whether a link of a document leads somewhere. Nobody asks the network.
+/// Whether a link's target exists. External links are not checked.
 fn leads(document: &str, link: &str, files: &BTreeSet<String>) -> bool {
     if link.starts_with("https://") {
         return true;
@@ -255,8 +255,8 @@ fn leads(document: &str, link: &str, files: &BTreeSet<String>) -> bool {
     }
 }
 
-/// Whether a file or directory of the project is called so, if this is the name of one. It may be
-/// named from any directory on.
+/// Whether the project has a file of this name, if the word looks like a file name. Any suffix of
+/// the path matches.
 fn is_file(word: &str, files: &BTreeSet<String>) -> bool {
     let ends = [".md", ".rs", ".sh", ".py", ".toml", ".log", ".ld", ".s"];
     let is_name = word.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
@@ -288,7 +288,7 @@ fn no_link_is_dead_and_no_file_is_missing() {
 }
 
 #[test]
-fn dead_links_are_noticed() {
+fn dead_links_are_reported() {
     let files = files();
     let from = "docs/operating.md";
     for link in ["start.md", "../README.md", "reference/", "#times", "reference/check.md#findings"]
@@ -306,10 +306,10 @@ fn dead_links_are_noticed() {
     assert!(!is_file("tests/nothing.rs", &files));
 }
 
-/// The documents with the ways of requests through the code.
+/// The documents that trace requests through the code.
 const ROUTES: [&str; 2] = ["docs/internals/README.md", "docs/internals/fsync.md"];
 
-/// The functions that a step of such a way names; and those of them that its files don't have.
+/// Counts the functions that a step of such a trace names, and lists those missing from its files.
 fn functions<'a>(step: &'a str, sources: &[Source]) -> (usize, Vec<&'a str>) {
     let cells: Vec<&str> = step.split(" | ").collect();
     let is_step = cells[0].trim_start_matches("| ").parse::<u8>().is_ok();
@@ -327,7 +327,7 @@ fn functions<'a>(step: &'a str, sources: &[Source]) -> (usize, Vec<&'a str>) {
 }
 
 #[test]
-fn who_follows_a_request_finds_each_function() {
+fn functions_in_request_traces_exist() {
     let sources = sources();
     let mut named = 0;
     for document in ROUTES {

@@ -1,20 +1,18 @@
-//! Programs that cut evicted mounts off from the device, as leaders ask for it.
+//! Simulated fence agents, which leaders run to fence evicted mounts.
 //!
 //! ```text
-//!   asked --+--> the machine is cut off --+--> success, soon or late
-//!           |                             `--> failure, or nobody hears of it
-//!           `--> failure, or nothing at all until the platform gives it up
+//!   requested --+--> the host is fenced --+--> success, soon or late
+//!               |                         `--> failure, or no report
+//!               `--> failure, or nothing until the platform times out
 //! ```
 //!
 //! # Invariants
 //!
-//! * Success is told only after the machine was cut off, and may be told to a leader whose term has
-//!   ended meanwhile: it is true all the same.
-//! * A machine that was started anew since its client came is left alone: only what the device
-//!   still has of its former lives is dropped.
-//! * What was asked by a server that is gone is answered to nobody.
-//!
-//! What this module deliberately doesn't know: what space waits for the answer.
+//! * Success is reported only after the host is fenced. It may be reported to a leader whose term
+//!   has ended, and is still true.
+//! * A host that has rebooted since the client joined keeps running. Only the in-flight I/O of its
+//!   earlier boots is dropped.
+//! * No result is delivered if the requesting server has restarted.
 
 use super::Seen;
 use crate::check::server::Log;
@@ -30,21 +28,21 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Fences that succeeded, as a demand names them.
+/// Counter label: fences that succeeded.
 pub(super) const SUCCEEDED: &str = "fences succeeded";
-/// Those that failed.
+/// Counter label: fences that failed.
 pub(super) const FAILED: &str = "fences failed";
-/// Those that took longer than anybody likes to wait.
+/// Counter label: slow fences.
 pub(super) const LATE: &str = "fences late";
 
-/// A fence under way.
+/// A fence in progress.
 #[derive(Debug)]
 struct Running {
-    /// Who asked for it, in which life.
+    /// The requesting server, and its boot count.
     server: HostId,
     boots: u32,
     client: ClientId,
-    /// The machine, until it is cut off, and when it will be.
+    /// The host to fence and when, until that has happened.
     cuts: Option<(HostId, Time)>,
     ends: Time,
     succeeds: bool,
@@ -55,16 +53,16 @@ pub(super) struct Fences {
     log: Rc<RefCell<Log>>,
     seen: Rc<RefCell<Seen>>,
     running: Vec<Running>,
-    /// Machines that were cut off, in which life, and that nobody has heard of.
-    cut_off: Vec<(HostId, u32)>,
+    /// Fenced hosts with their boot counts, not yet polled.
+    fenced: Vec<(HostId, u32)>,
 }
 
 impl Fences {
     pub(super) fn new(log: Rc<RefCell<Log>>, seen: Rc<RefCell<Seen>>) -> Fences {
-        Fences { log, seen, running: Vec::new(), cut_off: Vec::new() }
+        Fences { log, seen, running: Vec::new(), fenced: Vec::new() }
     }
 
-    /// Takes what leaders ask for, and goes on with it.
+    /// Starts the fences that leaders request, and advances those in progress.
     pub(super) fn step(&mut self, world: &mut World, rng: &mut Rng) {
         for server in (0..SERVERS).map(HostId) {
             let serves =
@@ -80,9 +78,9 @@ impl Fences {
         self.running = running.into_iter().filter_map(|fence| self.go_on(world, fence)).collect();
     }
 
-    /// A machine that was cut off and is to be started anew, by who runs it.
-    pub(super) fn poll_cut_off(&mut self) -> Option<(HostId, u32)> {
-        self.cut_off.pop()
+    /// Returns a fenced host that needs a restart.
+    pub(super) fn poll_fenced(&mut self) -> Option<(HostId, u32)> {
+        self.fenced.pop()
     }
 
     fn begin(&mut self, world: &World, rng: &mut Rng, server: HostId, fence: &Fence) {
@@ -111,7 +109,7 @@ impl Fences {
         self.running.push(Running { server, boots, client, cuts, ends, succeeds });
     }
 
-    /// Goes on with a fence, and hands it back if it isn't over.
+    /// Advances a fence. Returns it if it is still in progress.
     fn go_on(&mut self, world: &mut World, mut fence: Running) -> Option<Running> {
         let now = world.now();
         if let Some((host, _)) = fence.cuts.take_if(|(_, at)| *at <= now) {
@@ -120,7 +118,7 @@ impl Fences {
                 true => world.fence_former(host),
                 false => {
                     world.fence(host);
-                    self.cut_off.push((host, world.boots(host)));
+                    self.fenced.push((host, world.boots(host)));
                 }
             }
             if fence.succeeds {
@@ -134,10 +132,10 @@ impl Fences {
             return None;
         }
         let Running { client, succeeds, .. } = fence;
-        let told = world.with(fence.server, |server: &mut Server<'static>, now| {
+        let delivered = world.with(fence.server, |server: &mut Server<'static>, now| {
             server.fenced(now, client, succeeds);
         });
-        // Who stands still, or is down, hears of it later, or never.
-        told.is_none().then_some(fence)
+        // A server that is paused or down gets the result later, or never.
+        delivered.is_none().then_some(fence)
     }
 }

@@ -1,6 +1,6 @@
-//! The threads of the coherence scenario: what they do, and what they must see.
+//! The threads of the coherence scenario, and the checks on their results.
 //!
-//! Each value is a counter that one thread raises. A reader must see at least the value whose
+//! Each value is a counter that one thread increments. A reader must see at least the value whose
 //! change had finished when its call began.
 
 use super::BUSY;
@@ -271,7 +271,7 @@ impl Thread {
         let ((place, ino), least) = (self.files.owned.clone(), self.finished(Counter::Owner));
         self.walk(&place).await;
         let attr = self.host.attributes(self.id, ino).await;
-        // A reply that the mount writes after a recall can make Linux discard a newer one.
+        // A reply that the mount writes after an invalidation can make Linux discard a newer one.
         if !self.plan.is_mount_slow {
             self.require(Counter::Owner, attr.uid, least);
         }

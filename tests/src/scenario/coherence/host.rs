@@ -142,7 +142,7 @@ impl Host {
             || connection.in_flight.values().any(is_due)
     }
 
-    /// Does the front end's work: replies, recalls, new requests, and what follows from them.
+    /// Does the front end's work: replies, invalidations, new requests, and the resulting actions.
     pub(super) fn exchange(&self, platform: &mut Platform, now: Instant) {
         let connection = &mut *self.connection.borrow_mut();
         self.collect_replies(connection, platform);
@@ -179,7 +179,8 @@ impl Host {
             let valid = platform.valid(call);
             let Some(result) = platform.take(call) else { continue };
             if result.is_ok() {
-                // The real front end learns of the transfer earlier, but also before any recall.
+                // The real front end registers the transfer earlier, but also before any
+                // invalidation.
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
             }
             let stall = self.draw_stall().filter(|_| self.is_mount_slow).unwrap_or_default();
@@ -215,7 +216,7 @@ impl Host {
         self.coherence.run(&*self, task, perform).await;
     }
 
-    /// Whether all that the kernel would use is covered by the mount's locks.
+    /// Checks that the mount's locks cover everything that the kernel would use.
     pub(super) fn check_caches(&self, platform: &Platform) -> Result<(), String> {
         let modes = platform.mount.locks().map(|lock| (lock.name, lock.mode)).collect();
         self.caches.borrow().check(self.now(), &modes)

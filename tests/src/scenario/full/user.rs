@@ -1,4 +1,4 @@
-//! A user who fills a directory tree until the volume is full, and removes trees.
+//! A user that fills a directory tree until the volume is full, and removes trees.
 
 use super::driver::Port;
 use crate::sim::rng::Rng;

@@ -1,13 +1,13 @@
-//! Applications: processes that make system calls on all mounts at once, in the same directories,
-//! are signalled and killed; and mounts whose connection is cut.
+//! Application processes that make system calls on all mounts at once, in the same directories.
+//! They are signalled and killed, and FUSE connections are aborted.
 //!
 //! # Invariants
 //!
-//! * What all of them see is one file system: see [`History`].
-//! * Once faults have stopped, every process gets through some calls and ends; then nothing is left
-//!   open, and no mount remembers an inode.
-//! * What begins after faults have stopped fails neither for the device nor for want of space.
-//! * A mount whose connection was cut leaves the volume, and its machine is started anew.
+//! * The results are linearizable: see [`History`].
+//! * Once faults have stopped, every process completes some calls and exits. Then no file is open
+//!   and no mount has an inode in use.
+//! * A call that starts after faults have stopped fails with neither EIO nor ENOSPC.
+//! * A mount whose connection is aborted leaves the volume, and its host reboots.
 
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
@@ -41,35 +41,35 @@ const GOAL: u64 = 60;
 /// How long a tick is.
 const TICK: Duration = MICRO.saturating_mul(500);
 
-/// Chances of what befalls a mount, at each tick.
+/// Probabilities of disruptions on a mount, per tick.
 #[derive(Debug, Clone, Copy)]
 pub struct Mishaps {
     /// A process gets a signal that it handles.
     pub signal: Chance,
     /// A process is killed.
     pub kill: Chance,
-    /// The connection is cut.
+    /// The FUSE connection is aborted.
     pub cut: Chance,
 }
 
 impl Mishaps {
-    /// As often as is good for a test.
+    /// The default rates.
     pub const SOME: Mishaps = Mishaps { signal: Chance(3_000), kill: Chance(300), cut: Chance(5) };
     /// Signals only.
     pub const SIGNALS: Mishaps = Mishaps { cut: Chance::NEVER, ..Mishaps::SOME };
 }
 
-/// What is known of all applications.
+/// State shared by the applications and their checker.
 #[derive(Debug, Default)]
 pub struct Seen {
     history: Rc<RefCell<History>>,
-    /// Calls of each mount that have succeeded, and when faults had stopped.
+    /// Successful calls of each mount: now, and (`calm`) when faults stopped.
     calls: BTreeMap<HostId, u64>,
     calm: Option<BTreeMap<HostId, u64>>,
-    /// The last that has failed for the device or for want of space, though it began after that.
+    /// The last EIO or ENOSPC of a call that started after faults had stopped.
     broken: Option<String>,
     wrong: Option<String>,
-    /// What each mount that isn't at rest is doing.
+    /// A description of each mount that is not idle.
     busy: BTreeMap<HostId, String>,
     failed: BTreeMap<OpError, u64>,
     kills: u64,
@@ -83,7 +83,7 @@ impl Seen {
         self.calm.as_ref().is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
     }
 
-    /// How often a call ended in this way.
+    /// How many calls failed with this error.
     #[must_use]
     pub fn failures(&self, error: OpError) -> u64 {
         self.failed.get(&error).copied().unwrap_or(0)
@@ -112,12 +112,11 @@ struct Mounted {
     kernel: Kernel,
     threads: Threads,
     processes: Vec<Process>,
-    /// Its connection was cut.
+    /// Whether its connection was aborted.
     cut: bool,
-    /// When it went on last, and its clock then.
+    /// World time and host clock at the last tick.
     clock: Option<(Time, Instant)>,
-    /// Its clock stood still up to here: whether it has its lease it only knows from what it asks
-    /// later.
+    /// The clock was frozen up to this time. Only later requests prove that the lease is valid.
     doubt: Option<Instant>,
 }
 
@@ -152,7 +151,8 @@ impl Applications {
         }
     }
 
-    /// The same with several users, of which each mount sees this much.
+    /// Switches to calls of several users. `visibilities` is how much each mount sees of their
+    /// credentials.
     #[must_use]
     pub fn with_users(mut self, visibilities: &[Visibility]) -> Applications {
         self.seats.iter_mut().zip(visibilities).for_each(|(seat, it)| seat.visibility = *it);
@@ -186,7 +186,7 @@ impl Applications {
         self.go_on(world, at);
     }
 
-    /// Mounts, and begins as many processes as there are to be.
+    /// Mounts if necessary, and replaces processes that have exited.
     fn begin(&mut self, at: usize) {
         let seat = &mut self.seats[at];
         let seen = Rc::clone(&self.seen);
@@ -216,7 +216,7 @@ impl Applications {
         }
     }
 
-    /// Lets something happen to the mount's processes, or to all of it.
+    /// Randomly signals or kills a process, or aborts the connection.
     fn befall(&mut self, world: &mut World, at: usize) {
         let Mishaps { signal, kill, cut } = self.mishaps;
         let seat = &mut self.seats[at];
@@ -239,7 +239,7 @@ impl Applications {
         }
     }
 
-    /// Lets requests and answers pass, and processes go on.
+    /// Exchanges requests and replies, and runs the processes.
     fn go_on(&mut self, world: &mut World, at: usize) {
         let seat = &mut self.seats[at];
         let Some(mounted) = seat.mounted.as_mut().filter(|mounted| !mounted.cut) else { return };
@@ -267,7 +267,7 @@ impl Applications {
         }
         mounted.threads.run(&kernel.moves());
         let mut seen = self.seen.borrow_mut();
-        // One that was evicted before faults had stopped learns it later, and fails until it ends.
+        // A mount evicted before faults stopped finds out later, and fails calls until it exits.
         let state = world.guest(seat.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
         seen.wrong = seen.wrong.take().or(broken);
@@ -282,12 +282,12 @@ impl Applications {
         }
     }
 
-    /// The mount has ended: in good order, or not.
+    /// Records the end of a mount: a clean unmount if `left`, otherwise a crash.
     fn end(&mut self, at: usize, left: bool) {
         let Some(mut mounted) = self.seats[at].mounted.take() else { return };
         mounted.kernel.abort();
         mounted.threads.run(&mounted.kernel.moves());
-        assert_eq!(mounted.threads.count(), 0, "processes can't live on an ended mount");
+        assert_eq!(mounted.threads.count(), 0, "processes outlived their mount");
         let seen = self.seen.borrow();
         let life = mounted.kernel.life();
         match left {
@@ -310,13 +310,13 @@ impl Workload for Applications {
     }
 }
 
-/// What a process runs.
+/// The program of one process.
 struct Application {
     process: Process,
     calls: Calls,
     rng: RefCell<Rng>,
     seen: Rc<RefCell<Seen>>,
-    /// What it has open, and in which round it was opened.
+    /// Open files, with the round in which each was opened.
     files: RefCell<Vec<(u32, File)>>,
 }
 
@@ -347,7 +347,8 @@ impl Application {
                 Err(Failure::Op(error)) => {
                     *seen.failed.entry(error).or_default() += 1;
                     if calm && matches!(error, OpError::Io | OpError::NoSpace) {
-                        seen.broken = Some(format!("nothing fails, but {host} says {error:?}"));
+                        seen.broken =
+                            Some(format!("{host} returned {error:?} after faults stopped"));
                     }
                 }
                 Err(Failure::Interrupted | Failure::NotConnected) => {}
@@ -357,7 +358,7 @@ impl Application {
         self.process.exit();
     }
 
-    /// Sees to it that the round's directory is there.
+    /// Returns whether the round's directory exists, and otherwise tries to create it.
     async fn enter(&self, history: &Rc<RefCell<History>>, round: u32) -> bool {
         if history.borrow().dir(round).is_some() {
             return true;
@@ -373,11 +374,11 @@ impl Application {
         false
     }
 
-    /// Closes what was opened in other rounds.
+    /// Closes the files that were opened in other rounds.
     async fn close_others(&self, round: u32) {
         while let Some((opened, file)) = self.take_other(round) {
             self.process.play(Some(opened));
-            // A file is closed whatever that says.
+            // The file is closed even if close fails.
             let _ = self.process.close(file).await;
         }
     }
@@ -428,7 +429,7 @@ impl Application {
         }
     }
 
-    /// Works with attributes that inodes of all kinds may have.
+    /// Makes a call on extended attributes that every kind of inode may have.
     async fn xattr(&self, path: &Path) -> Result<(), Failure> {
         let names = [&b"trusted.a"[..], b"trusted.b"];
         let name = XattrNameBuf::parse(names[self.below(2) as usize]).expect("a name");
@@ -471,7 +472,7 @@ impl Application {
         self.process.close(file).await
     }
 
-    /// Makes a file durable. What is lost with a flush is told once: who asks again isn't.
+    /// Syncs a file. A failed flush is reported once, so a retry must succeed.
     async fn fsync(&self, file: &File) -> Result<(), Failure> {
         match self.process.fsync(file).await {
             Err(Failure::Op(OpError::Io)) => self.process.fsync(file).await,
@@ -520,10 +521,11 @@ fn root_of(round: u32) -> Path {
     vec![name(&format!("round-{round}"))]
 }
 
-/// Looks at what applications have seen, and whether they get on and leave nothing behind.
+/// Checks that the applications' history is linearizable, that they make progress, and that they
+/// leak nothing.
 pub struct Linearizable {
     seen: Rc<RefCell<Seen>>,
-    /// Nothing fails: every history must be decided.
+    /// No faults are injected, so every history must be decided.
     strict: bool,
 }
 
@@ -599,11 +601,11 @@ impl Checker for Linearizable {
             ("rounds undecided", checked.undecided),
             ("operations compared", checked.operations),
             ("operations at the same time", checked.overlaps),
-            ("requests met by a signal", seen.counts.interrupts),
-            ("requests given up for one", seen.counts.given_up),
+            ("requests signalled", seen.counts.interrupts),
+            ("requests aborted by a signal", seen.counts.given_up),
             ("requests never read", seen.counts.dropped),
             ("lookups forgotten", seen.counts.forgotten),
-            ("looks that asked nobody", seen.counts.believed),
+            ("kernel cache hits", seen.counts.believed),
         ]
     }
 }

@@ -1,6 +1,4 @@
-//! Readers of the feeds of changes, one at each mount, each from the beginning, again and again.
-//!
-//! What this module deliberately doesn't know: what they may see. That is the checker's.
+//! Change feed readers, one on each mount. Each reads the feeds from the start, repeatedly.
 
 use crate::check::feed::Log;
 use crate::model::User;
@@ -16,7 +14,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// From the end of one page to the next. Each page brings a root, and so renews the lease: not
+/// Delay between pages. Each page fetches a root and so renews the lease, which should not happen
 /// much more often than without readers.
 const PAUSE: Duration = MILLI.saturating_mul(700);
 
@@ -27,23 +25,23 @@ struct Reader {
     feed: Feed,
     /// Where its next page begins.
     first: Position,
-    /// The page it has asked for, and when.
+    /// The call in flight, and when it started.
     call: Option<(u64, Moment)>,
-    /// When it asks for the next.
+    /// When to request the next page.
     next: Moment,
 }
 
-/// All readers, and what else works.
+/// All readers, wrapped around another workload.
 pub struct Readers<W> {
     others: W,
-    /// When the others are to work again.
+    /// The other workload's next tick.
     next: Option<Moment>,
     readers: Vec<Reader>,
     log: Rc<RefCell<Log>>,
 }
 
 impl<W: Workload> Readers<W> {
-    /// A reader at each of these mounts, beside what others do.
+    /// Adds a reader on each of these mounts to the workload `others`.
     pub fn beside(others: W, mounts: &[HostId], log: Rc<RefCell<Log>>) -> Readers<W> {
         let reader = |host: &HostId| Reader {
             host: *host,
@@ -68,7 +66,7 @@ impl Reader {
             let ended = world.with(host, |at: &mut Platform, _| at.take(call)).flatten();
             let Some(result) = ended else { return };
             (self.call, self.next) = (None, now.plus(PAUSE));
-            // What fails is asked again.
+            // A failed request is retried.
             let Ok(done) = result else { return };
             let page = Page::parse(&done.data).expect("the mount has made it");
             log.borrow_mut().read(host, (self.feed, self.first), (begun, now), &page);

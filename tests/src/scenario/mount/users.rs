@@ -1,13 +1,13 @@
-//! Users of mounts: each writes versions of files of its own, and reads those of others.
+//! Users of mounts: each writes versions of its own files, and reads those of others.
 //!
 //! # Invariants
 //!
-//! * A file is written by one machine only, each time with the next version in every word. So what
-//!   anybody reads is a version that was begun, and none older than what an fsync has promised;
-//!   where nothing fails, none older than the last write that had ended.
-//! * No file is ever removed: who looks for one of which something was promised finds it.
-//! * What begins after faults have stopped fails neither for the device nor for want of space.
-//! * A machine whose mount was evicted is started anew, as its operator would.
+//! * Only one host writes a file, each time with the next version in every word. A read returns a
+//!   version in `Versions::synced..=Versions::begun`; without faults, none below
+//!   `Versions::written`.
+//! * No file is removed, so a lookup of a synced file succeeds.
+//! * A call that starts after faults have stopped fails with neither EIO nor ENOSPC.
+//! * A host whose mount was evicted is rebooted, as an operator would do.
 
 use crate::check::Checker;
 use crate::model::{Done, User as Name};
@@ -35,26 +35,26 @@ const FILES: u64 = 3;
 const GOAL: u64 = 60;
 const WORD: usize = 8;
 
-/// What is known of a file.
+/// The versions of a file.
 #[derive(Debug, Default, Clone, Copy)]
 struct Versions {
-    /// Begun to be written.
+    /// The last version whose write has started.
     begun: u64,
-    /// Written, by a call that has ended.
+    /// The last version whose write has completed.
     written: u64,
-    /// Promised to be durable.
+    /// The last version that fsync has reported durable.
     synced: u64,
 }
 
-/// What all users know.
+/// State shared by the users and their checker.
 #[derive(Debug, Default)]
 pub struct Log {
     files: BTreeMap<(HostId, u64), Versions>,
     /// Calls of each machine that have succeeded.
     calls: BTreeMap<HostId, u64>,
-    /// As many when faults had stopped.
+    /// `calls` when faults stopped.
     calm: Option<BTreeMap<HostId, u64>>,
-    /// Nothing fails: what was written is seen by all.
+    /// No faults are injected, so every completed write must be visible.
     strict: bool,
     reads: u64,
     restarts: u64,
@@ -63,13 +63,13 @@ pub struct Log {
 }
 
 impl Log {
-    /// Of a world in which something fails, or nothing.
+    /// An empty log. `strict` is for worlds without faults.
     #[must_use]
     pub fn new(strict: bool) -> Log {
         Log { strict, ..Log::default() }
     }
 
-    /// The oldest version of a file that may still be seen by who asks now.
+    /// The oldest version that a read starting now may return.
     fn least(&self, of: (HostId, u64)) -> u64 {
         let versions = self.files.get(&of).copied().unwrap_or_default();
         if self.strict { versions.written } else { versions.synced }
@@ -82,7 +82,7 @@ impl Log {
     }
 }
 
-/// What a user is about to do.
+/// A user's next call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begin,
@@ -141,37 +141,37 @@ struct User {
     host: HostId,
     boots: u32,
     stage: Stage,
-    /// Faults had stopped when it began with what it does.
+    /// Whether faults had stopped when the current sequence of calls began.
     calm: bool,
-    /// Since then it was told that data may be lost, as the first is who asks after a failed flush.
-    told: bool,
-    /// The call under way.
+    /// Whether an fsync has failed since then. The first one after a failed flush may.
+    saw_sync_error: bool,
+    /// The call in flight.
     call: Option<u64>,
-    /// The oldest version that may be seen by that, of the file that it is about.
+    /// The oldest version that this call may return.
     least: u64,
     /// Its own directory.
     dir: Option<Ino>,
-    /// Inodes looked up, to be given back.
+    /// Inodes that were looked up and must be forgotten.
     looked_up: Vec<Ino>,
 }
 
 impl User {
     fn new(host: HostId, boots: u32) -> User {
         let (stage, looked_up) = (Stage::Begin, Vec::new());
-        let (calm, told, call, least, dir) = (false, false, None, 0, None);
-        User { host, boots, stage, calm, told, call, least, dir, looked_up }
+        let (calm, saw_sync_error, call, least, dir) = (false, false, None, 0, None);
+        User { host, boots, stage, calm, saw_sync_error, call, least, dir, looked_up }
     }
 
-    /// What is wrong about a call that has failed in this way, if anything is.
+    /// The violation, if the current call must not fail with this error.
     fn objection(&self, error: OpError) -> Option<String> {
-        let User { host, stage, calm, told, least, .. } = self;
+        let User { host, stage, calm, saw_sync_error, least, .. } = self;
         match error {
             OpError::NotFound | OpError::Stale if *least > 0 => {
                 Some(format!("{host} misses a file with version {least}: {error:?} to {stage:?}"))
             }
-            OpError::Io if matches!(stage, Stage::Fsync { .. }) && !told => None,
+            OpError::Io if matches!(stage, Stage::Fsync { .. }) && !saw_sync_error => None,
             OpError::Io | OpError::NoSpace if *calm => {
-                Some(format!("nothing fails, but {host} is told {error:?} to {stage:?}"))
+                Some(format!("{host}: {stage:?} failed with {error:?} after faults stopped"))
             }
             _ => None,
         }
@@ -202,7 +202,7 @@ impl Users {
         Users { users, rng, log, clock: 1_000_000 }
     }
 
-    /// What to ask for next, and what comes with it.
+    /// The next operation and its data.
     fn op(&mut self, at: usize) -> (Op, Vec<u8>) {
         let all = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
         let mode = NewMode { permissions: 0o755, umask: 0 };
@@ -272,7 +272,7 @@ impl Users {
         (op, Vec::new())
     }
 
-    /// Goes on from how the call has ended.
+    /// Advances a user's state with the result of its call.
     fn on_ended(&mut self, at: usize, result: Result<Done, OpError>) {
         let mut log = self.log.borrow_mut();
         let user = &mut self.users[at];
@@ -281,7 +281,7 @@ impl Users {
             Err(error) => {
                 *log.errors.entry(error).or_default() += 1;
                 log.wrong = log.wrong.take().or_else(|| user.objection(error));
-                user.told |= user.calm && matches!(user.stage, Stage::Fsync { .. });
+                user.saw_sync_error |= user.calm && matches!(user.stage, Stage::Fsync { .. });
                 user.stage = match (user.stage, error) {
                     (Stage::FindOwn, OpError::NotFound) => Stage::MakeOwn,
                     (Stage::MakeScratch, OpError::Exists) => Stage::MoveScratch,
@@ -352,7 +352,7 @@ impl Users {
         }
     }
 
-    /// Whether a user has got through what it must, and has let go of all that it held.
+    /// Whether a user has completed its calls and released all its references.
     fn rests(&mut self, at: usize) -> bool {
         let user = &mut self.users[at];
         let calls = self.log.borrow().calm_calls(user.host);
@@ -382,8 +382,8 @@ impl Users {
             let ended = world.with(host, |platform: &mut Platform, _| platform.take(call));
             let Some(result) = ended.flatten() else { return };
             self.users[at].call = None;
-            // Applications may have cut its connection, after faults had stopped too: what it is
-            // asked from then on fails.
+            // The applications may abort the connection even after faults have stopped. Later calls
+            // then fail.
             self.users[at].calm &= !matches!(state, Some(MountState::Leaving | MountState::Left));
             self.on_ended(at, result);
         }
@@ -402,7 +402,7 @@ impl Users {
     }
 }
 
-/// Each word that was read is a version that may be there.
+/// Checks that each word read is a permitted version.
 fn check(log: &mut Log, (owner, file): (HostId, u64), least: u64, data: &[u8]) {
     log.reads += 1;
     let most = log.files.get(&(owner, file)).map_or(0, |versions| versions.begun);
@@ -431,7 +431,7 @@ impl Workload for Users {
     }
 }
 
-/// Looks at what users know, and whether they get on.
+/// Checks the users' results and progress.
 pub struct Mounts {
     log: Rc<RefCell<Log>>,
     violations: Cell<u64>,
@@ -464,7 +464,7 @@ impl Checker for Mounts {
             let ghost_hits = platform.mount.item_counters().ghost_hits;
             self.ghost_hits.set(self.ghost_hits.get().max(ghost_hits));
             if violations > 0 {
-                return Err(format!("{host} says that a server breaks the protocol"));
+                return Err(format!("{host} reports a protocol violation by a server"));
             }
         }
         if let Some(server) = world.guest::<Server<'_>>(host) {
@@ -497,7 +497,7 @@ impl Checker for Mounts {
             ("calls", done + failed),
             ("files read", log.reads),
             ("transactions of one mount", self.durable.get()),
-            ("free names told by traces", self.ghost_hits.get()),
+            ("evicted-name filter hits", self.ghost_hits.get()),
             ("mounts asked for spare blocks", self.recalls.get()),
             ("mounts evicted and restarted", log.restarts),
             ("calls failed", failed),
@@ -509,7 +509,7 @@ impl Checker for Mounts {
 mod tests {
     use super::{Handle, HostId, Log, OpError, ROOT, Rc, RefCell, Rng, Stage, Users, Versions};
 
-    /// What is objected to when somebody looks for a file of which this is known, and fails.
+    /// The violation when a lookup of a file with these versions fails.
     fn objection(versions: Versions, is_calm: bool, error: OpError) -> Option<String> {
         let (host, file) = (HostId(1), 2);
         let log = Rc::new(RefCell::new(Log::new(false)));
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_which_something_was_promised_is_there() {
+    fn synced_file_must_exist() {
         let written = Versions { begun: 3, written: 2, synced: 0 };
         assert_eq!(objection(written, true, OpError::NotFound), None);
         let synced = Versions { synced: 1, ..written };
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_fails_for_the_device_once_faults_have_stopped() {
+    fn io_error_after_faults_stop_is_a_violation() {
         for error in [OpError::Io, OpError::NoSpace] {
             assert_eq!(objection(Versions::default(), false, error), None);
             assert!(objection(Versions::default(), true, error).is_some());
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_before_is_told_once() {
+    fn earlier_flush_failure_is_reported_once() {
         let log = Rc::new(RefCell::new(Log::new(false)));
         let mut users = Users::new([HostId(1)].into_iter(), Rng::new(1), Rc::clone(&log));
         users.users[0].calm = true;

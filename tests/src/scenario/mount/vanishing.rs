@@ -1,7 +1,5 @@
-//! Machines that vanish just when a mount merges for the others: that mount's, or the leader's.
-//! Merging is over so soon that ordinary faults seldom meet it.
-//!
-//! What this module deliberately doesn't know: what becomes of the merge.
+//! Crashes of a mount or the leader during a remote compaction. Compactions are so short that
+//! ordinary faults rarely hit one.
 
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
@@ -12,31 +10,31 @@ use outrider_core::client::compact::Counters;
 use outrider_core::server::Server;
 use std::time::Duration;
 
-/// How often it happens in a run at the most.
+/// The most crashes in a run.
 const TIMES: u32 = 3;
-/// And not after this: then faults are about to stop.
+/// No crashes after this time: the fault phase is about to end.
 const UNTIL: Duration = SECOND.saturating_mul(45);
 
-/// A merge may be over after this.
+/// Poll interval, shorter than a compaction.
 const EVERY: Duration = Duration::from_micros(250);
 
-/// Lets machines vanish, beside what others do.
+/// Injects the crashes, wrapped around another workload.
 pub(super) struct Vanishing<W> {
     others: W,
-    /// When it is their turn.
+    /// The other workload's next tick.
     next: Option<Time>,
     rng: Rng,
     left: u32,
 }
 
 impl<W: Workload> Vanishing<W> {
-    /// Beside these.
+    /// Wraps the workload `others`.
     pub(super) fn beside(others: W, rng: Rng) -> Vanishing<W> {
         Vanishing { others, next: Some(Time(0)), rng, left: TIMES }
     }
 }
 
-/// Whether the mount of this machine is at work on a compaction.
+/// Whether this host's mount is running a compaction.
 fn merges(world: &World, host: HostId) -> bool {
     world.guest::<Platform>(host).is_some_and(|platform| {
         let Counters { begun, done, failed, dropped, .. } = platform.mount.counters().compaction;
@@ -65,14 +63,14 @@ impl<W: Workload> Vanishing<W> {
 impl<W: Workload> Workload for Vanishing<W> {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         let now = world.now();
-        let looks = self.left > 0 && now < Time(0).plus(UNTIL);
-        if looks {
+        let polls = self.left > 0 && now < Time(0).plus(UNTIL);
+        if polls {
             self.look(world);
         }
         if self.next.is_some_and(|at| at <= now) {
             self.next = self.others.tick(world).map(|after| now.plus(after));
         }
         let theirs = self.next.map(|at| at.since(now));
-        theirs.map(|theirs| if looks { theirs.min(EVERY) } else { theirs })
+        theirs.map(|theirs| if polls { theirs.min(EVERY) } else { theirs })
     }
 }

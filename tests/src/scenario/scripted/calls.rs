@@ -1,6 +1,4 @@
-//! Calls that a story makes at a mount, one after the other.
-//!
-//! What this module deliberately doesn't know: which story it is.
+//! Helpers with which a script makes calls on a mount.
 
 use crate::check::Violation;
 use crate::model::{Done, User};
@@ -24,23 +22,23 @@ pub(super) struct File {
     pub(super) handle: Handle,
 }
 
-/// Begins a call at a mount; its number.
+/// Starts a call on a mount. Returns its id.
 pub(super) fn begin(world: &mut World, host: HostId, op: Op) -> u64 {
     begin_with(world, host, op, &[])
 }
 
-/// The same, of one that brings bytes.
+/// Starts a call that carries data.
 pub(super) fn begin_with(world: &mut World, host: HostId, op: Op, data: &[u8]) -> u64 {
     let call = Call { user: User::ROOT, now: Time { sec: 1, nsec: 0 }, op, data: data.to_vec() };
     world.with(host, |at: &mut Platform, _| at.call(call)).expect("it runs")
 }
 
-/// Waits for its end, with which it must have succeeded.
+/// Waits for a call, which must succeed.
 pub(super) fn end(world: &mut World, host: HostId, call: u64) -> Result<Done, Violation> {
     Ok(outcome(world, host, call, MINUTE)?.expect("it ends").expect("nothing fails"))
 }
 
-/// Waits so long for its end: how it has ended, if it has.
+/// Waits up to `how_long` for a call. Returns its result if it has completed.
 pub(super) fn outcome(
     world: &mut World,
     host: HostId,
@@ -58,12 +56,12 @@ pub(super) fn call(world: &mut World, host: HostId, op: Op) -> Result<Done, Viol
     end(world, host, call)
 }
 
-/// Makes a file, and opens it.
+/// Creates and opens a file named after the host.
 pub(super) fn create(world: &mut World, host: HostId) -> Result<File, Violation> {
     create_named(world, host, &format!("of {host}"))
 }
 
-/// The same, of this name.
+/// Creates and opens a file with this name.
 pub(super) fn create_named(world: &mut World, host: HostId, name: &str) -> Result<File, Violation> {
     let op = Op::Create {
         dir: ROOT,
@@ -74,20 +72,20 @@ pub(super) fn create_named(world: &mut World, host: HostId, name: &str) -> Resul
     };
     match call(world, host, op)?.reply {
         Reply::Created(attr, handle) => Ok(File { host, ino: attr.ino, handle }),
-        reply => panic!("{reply:?} to a creation"),
+        reply => panic!("unexpected reply to create: {reply:?}"),
     }
 }
 
-/// Opens it at another mount.
+/// Opens the file on another mount.
 pub(super) fn open(world: &mut World, host: HostId, file: File) -> Result<File, Violation> {
     let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
     match call(world, host, Op::Open { ino: file.ino, how })?.reply {
         Reply::Opened(handle) => Ok(File { host, handle, ..file }),
-        reply => panic!("{reply:?} to an opening"),
+        reply => panic!("unexpected reply to open: {reply:?}"),
     }
 }
 
-/// Gives the file another time.
+/// Sets the file's `mtime`.
 pub(super) fn change(world: &mut World, file: File, sec: i64) -> Result<(), Violation> {
     let mtime = Some(SetTime::To(Time { sec, nsec: 0 }));
     let set = SetAttr { mtime, ..SetAttr::default() };

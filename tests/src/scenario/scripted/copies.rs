@@ -1,11 +1,9 @@
-//! The stories of a volume in use and a copy of it, block for block, on one network: with the same
-//! key, the same number and the same addresses.
+//! Scripts with a volume in use and a block-level copy of it on one network. Both have the same
+//! key, id and addresses.
 //!
 //! # Invariants
 //!
-//! * The original goes on as if there were no copy: not even a client is recorded there.
-//!
-//! What this module deliberately doesn't know: how a mount tells the two apart.
+//! * The copy does not affect the original: none of its clients is recorded there.
 
 use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
@@ -40,14 +38,14 @@ impl Pair {
         Ok(Pair { world, volume, copy })
     }
 
-    /// Mounts the copy, which must end with this reason. For so long it can't reach the original's
-    /// server.
-    fn mount_copy(&mut self, cut_off: Duration) -> Result<(), Violation> {
+    /// Mounts the copy, which must be refused as another device. The mount cannot reach the
+    /// original's server for the duration of `partition`.
+    fn mount_copy(&mut self, partition: Duration) -> Result<(), Violation> {
         let recorded = clients(&self.world);
         let mounting = Mounting::new(self.volume, MountLimits::small());
         let host = self.world.add_host("mount of the copy", mounting);
         self.world.attach(host, self.copy);
-        self.world.block(host, SERVER, cut_off);
+        self.world.block(host, SERVER, partition);
         let has_ended =
             |world: &World| !matches!(state(world, host), None | Some(MountState::Joining));
         self.world.run_until(MINUTE, has_ended)?;
@@ -57,7 +55,7 @@ impl Pair {
             let what = format!("the copy is {:?}, {why:?}", state(&self.world, host));
             return Err(self.violation(what));
         }
-        // Whatever it has sent is heard by then.
+        // Lets everything that the mount has sent arrive.
         self.world.run_until(SECOND * 5, |_| false)?;
         if clients(&self.world) != recorded {
             return Err(self.violation("a mount of the copy is recorded".to_owned()));
@@ -66,16 +64,16 @@ impl Pair {
     }
 
     fn violation(&self, what: String) -> Violation {
-        Violation { at: self.world.now(), checker: "story", what }
+        Violation { at: self.world.now(), checker: "script", what }
     }
 }
 
-/// Tells the first story.
+/// Runs [`COPY_MOUNTED`](super::COPY_MOUNTED).
 pub(super) fn copy_mounted() -> Result<(), Violation> {
     Pair::new()?.mount_copy(Duration::ZERO)
 }
 
-/// Tells the second one.
+/// Runs [`COPY_SERVED`](super::COPY_SERVED).
 pub(super) fn copy_served() -> Result<(), Violation> {
     let mut pair = Pair::new()?;
     let serving = Serving { is_elsewhere: true, ..Serving::new(0, pair.volume) };
@@ -85,12 +83,12 @@ pub(super) fn copy_served() -> Result<(), Violation> {
         world.guest::<Server<'static>>(server).is_some_and(|server| server.serving().is_some())
     };
     pair.world.run_until(MINUTE, serves)?;
-    // Before it can ask the original's server whether that writes to its device, it has seen that
-    // somebody does.
+    // The mount sees that its device has a writer before it can ask the original's server whether
+    // that is the writer.
     pair.mount_copy(SECOND)
 }
 
-/// Tells that of a copy which is read without a server, until it gets one.
+/// Runs [`COPY_READ`](super::COPY_READ).
 pub(super) fn copy_read() -> Result<(), Violation> {
     let mut pair = Pair::new()?;
     let recorded = clients(&pair.world);
@@ -107,10 +105,10 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     let is_read = pair.world.run_until(SECOND * 5, is(MountState::Mounted))?;
     pair.world.run_until(MINUTE, |_| false)?;
     if !is_read || !is(MountState::Mounted)(&pair.world) || changes(&pair.world) != before {
-        return Err(pair.violation("a copy can't be read as it is".to_owned()));
+        return Err(pair.violation("the snapshot mount of a copy failed".to_owned()));
     }
     if clients(&pair.world) != recorded || state(&pair.world, MOUNT) != Some(MountState::Mounted) {
-        return Err(pair.violation("who reads a copy disturbs the original".to_owned()));
+        return Err(pair.violation("reading a copy disturbs the original".to_owned()));
     }
     let serving = Serving { is_elsewhere: true, ..Serving::new(0, pair.volume) };
     let server = pair.world.add_host("server of the copy", serving);
@@ -121,16 +119,16 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     }
 }
 
-/// Tells the third one.
+/// Runs [`DEVICE_EXCHANGED`](super::DEVICE_EXCHANGED).
 pub(super) fn device_exchanged() -> Result<(), Violation> {
     let Pair { mut world, copy, .. } = Pair::new()?;
     let violation = |world: &World, what: &str| {
-        Err(Violation { at: world.now(), checker: "story", what: what.to_owned() })
+        Err(Violation { at: world.now(), checker: "script", what: what.to_owned() })
     };
     world.attach(MOUNT, copy);
     let waits = |world: &World| state(world, MOUNT) == Some(MountState::Suspended);
     if !world.run_until(MINUTE, waits)? {
-        return violation(&world, "a mount goes on with a copy of its device");
+        return violation(&world, "a mount continues with a copy of its device");
     }
     let changes = |world: &World| world.disk().changes(copy.0..copy.plus(BLOCKS).0);
     let before = changes(&world);
@@ -141,13 +139,12 @@ pub(super) fn device_exchanged() -> Result<(), Violation> {
     }
 }
 
-/// Tells that of a mount whose device is exchanged while it works: what it writes from then on is
-/// on the copy, and no server takes it for durable. Nor does the mount, from its next transaction
-/// on.
+/// Swaps the device of a mount with pending changes. Its later writes go to the copy, and no server
+/// treats them as durable. Neither does the mount, from its next transaction on.
 pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
     let Pair { mut world, volume, copy } = Pair::new()?;
     let violation =
-        |world: &World, what: String| Err(Violation { at: world.now(), checker: "story", what });
+        |world: &World, what: String| Err(Violation { at: world.now(), checker: "script", what });
     let file = create(&mut world, MOUNT)?;
     call(&mut world, MOUNT, fsync(file))?;
     change(&mut world, file, 2)?;
@@ -156,7 +153,7 @@ pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
     let asked = begin(&mut world, MOUNT, fsync(file));
     world.run_until(MINUTE, |_| false)?;
     if world.guest(MOUNT).is_some_and(|at: &Platform| at.has_ended(asked)) {
-        return violation(&world, "what was written to a copy is said to be durable".to_owned());
+        return violation(&world, "a write to the copy was reported durable".to_owned());
     }
     match first_wrong(&world.disk().image(), &volume) {
         None => Ok(()),

@@ -1,10 +1,8 @@
-//! The story of a change that is made while its mount's last transaction is on its way.
+//! A script in which a mount makes a change while its previous transaction is in flight.
 //!
 //! # Invariants
 //!
-//! * The change is made without a server: its mount holds all locks that it needs.
-//!
-//! What this module deliberately doesn't know: what a page may show. That is the checker's.
+//! * The change needs no server: the mount holds all necessary locks.
 
 use super::calls::{File, begin, call, change, create, end, fsync};
 use super::run;
@@ -23,11 +21,10 @@ use std::rc::Rc;
 
 const WRITER: HostId = HostId(1);
 const OTHER: HostId = HostId(2);
-/// Between two transactions of a mount there may be one of nothing, with which the numbers fall
-/// another way. Not every time.
+/// Repetitions. An empty transaction between two others sometimes shifts the sequence numbers.
 const TURNS: i64 = 6;
 
-/// Tells the story.
+/// Runs the script.
 pub(super) fn change_during_commit() -> Result<(), Violation> {
     // Without a journal, each fsync is a transaction.
     let mut world = mount::calm(13, 2, MountLimits { journal_blocks: 0, ..MountLimits::small() });
@@ -44,16 +41,16 @@ pub(super) fn change_during_commit() -> Result<(), Violation> {
         commit(&mut world, other, turn)?;
         let before = sent(&world);
         let fsync = begin(&mut world, WRITER, fsync(one));
-        // The next transaction is being opened, and the mount hasn't heard of it.
+        // The server is opening the next transaction, and the mount has no reply yet.
         world.run_until(SECOND, |world| sent(world) > before)?;
         change(&mut world, one, 2 * turn + 1)?;
         end(&mut world, WRITER, fsync)?;
-        // Numbers get on, and so does what is stable.
+        // Advances the sequence numbers, and with them the stable point.
         for _ in 0..3 {
             commit(&mut world, other, turn)?;
         }
         read(&mut world, &log)?;
-        // With another change it would stand at another number.
+        // Another change would move the inode to another sequence number.
         call(&mut world, WRITER, self::fsync(one))?;
         commit(&mut world, other, turn)?;
         read(&mut world, &log)?;
@@ -67,13 +64,13 @@ fn sent(world: &World) -> u64 {
     platform.map_or(0, |at| at.mount.counters().transactions)
 }
 
-/// The same, durably.
+/// Changes a file and syncs it.
 fn commit(world: &mut World, file: File, sec: i64) -> Result<(), Violation> {
     change(world, file, sec)?;
     call(world, file.host, fsync(file)).map(drop)
 }
 
-/// The other mount reads what changed, from the beginning.
+/// Reads the change feed from the start on the other mount.
 fn read(world: &mut World, log: &RefCell<Log>) -> Result<(), Violation> {
     let mut first = Position::FIRST;
     loop {

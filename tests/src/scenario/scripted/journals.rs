@@ -1,14 +1,13 @@
-//! The stories of journals: whatever happens to a mount, and to who replays its journal, what it
-//! has called durable is found by another.
+//! Journal scripts: whatever happens to a mount or to the leader that replays its journal, another
+//! mount finds everything that was reported durable.
 //!
-//! What this module deliberately doesn't know: cuts of power at every write. The tests of crashes
-//! make these.
+//! Power cuts at every write are covered by the [crash tests](crate::crash).
 
 mod stage;
 pub mod syncfs;
 
 use super::calls::{File, begin, call, change, create_named, fsync, outcome, write};
-use super::{Story, run};
+use super::{Script, run};
 use crate::check::Violation;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
@@ -25,8 +24,8 @@ use outrider_core::server::Server;
 use stage::{OTHER, Stage, WRITER, counted, name, writer};
 use std::time::Duration;
 
-/// Many files are synced, for two flushes each and few transactions; their mount dies.
-pub const MANY_SYNCED: Story = Story { name: "many files are synced", tell: many_synced };
+/// Many files are synced, with two flushes each and few transactions. Then the mount crashes.
+pub const MANY_SYNCED: Script = Script { name: "many files are synced", run: many_synced };
 
 fn many_synced() -> Result<(), Violation> {
     const FILES: u64 = 200;
@@ -43,8 +42,8 @@ fn many_synced() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// A mount dies after each thing that the device does for an fsync.
-pub const DIES_IN_FSYNC: Story = Story { name: "a mount dies in an fsync", tell: dies_in_fsync };
+/// A mount crashes after each device operation of an fsync.
+pub const DIES_IN_FSYNC: Script = Script { name: "a mount dies in an fsync", run: dies_in_fsync };
 
 fn dies_in_fsync() -> Result<(), Violation> {
     let done = |world: &World| {
@@ -66,26 +65,27 @@ fn dies_in_fsync() -> Result<(), Violation> {
     Ok(())
 }
 
-/// Files are synced while a transaction is on its way, which the server never hears, or has
-/// recorded and can't answer. Then the mount dies.
-pub const SYNCED_WITHOUT_SERVER: Story =
-    Story { name: "files are synced while no server answers", tell: synced_without_server };
+/// Files are synced while a transaction is in flight, which the server either never receives or
+/// records without being able to reply. Then the mount crashes.
+pub const SYNCED_WITHOUT_SERVER: Script =
+    Script { name: "files are synced while no server answers", run: synced_without_server };
 
 fn synced_without_server() -> Result<(), Violation> {
-    for is_heard in [false, true] {
+    for is_received in [false, true] {
         let mut stage = Stage::new(&[])?;
-        log_two_transactions(&mut stage, |stage| match is_heard {
+        log_two_transactions(&mut stage, |stage| match is_received {
             true => stage.world.block(stage.leader(), WRITER, MINUTE),
-            false => stage.cut_off(MINUTE),
+            false => stage.partition(MINUTE),
         })?;
         stage.crash_and_audit()?;
         let replayed = counted(&stage.world, |counters| counters.replayed);
-        stage.demand("what the server lacks is replayed", replayed == 2 - u64::from(is_heard))?;
+        stage
+            .demand("what the server lacks is replayed", replayed == 2 - u64::from(is_received))?;
     }
     Ok(())
 }
 
-/// Leaves entries in both halves of the writer's journal, once it is parted from its server so.
+/// Leaves entries in both halves of the writer's journal. `part` partitions it from its server.
 fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Result<(), Violation> {
     stage.sync("first")?;
     stage.put("closing")?;
@@ -98,13 +98,13 @@ fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Res
     Ok(())
 }
 
-/// A flush fails, so that a transaction isn't in the journal; no server hears of it.
-pub const FLUSH_FAILS: Story = Story { name: "a journal's flush fails", tell: flush_fails };
+/// A flush fails, so a transaction is missing from the journal. No server receives it.
+pub const FLUSH_FAILS: Script = Script { name: "a journal's flush fails", run: flush_fails };
 
 fn flush_fails() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
     stage.sync("first")?;
-    stage.cut_off(MINUTE);
+    stage.partition(MINUTE);
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
     for name in ["second", "third"] {
         let file = stage.put(name)?;
@@ -114,10 +114,10 @@ fn flush_fails() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// A mount stands still in an fsync, clock and all, and is evicted. Its writes land late, and it
-/// goes on syncing.
-pub const EVICTED_UNAWARE: Story =
-    Story { name: "a mount syncs that was evicted while its clock stood", tell: evicted_unaware };
+/// A mount is paused in an fsync, with its clock frozen, and is evicted. Its writes land late, and
+/// it continues to sync.
+pub const EVICTED_UNAWARE: Script =
+    Script { name: "a mount syncs after eviction with a frozen clock", run: evicted_unaware };
 
 fn evicted_unaware() -> Result<(), Violation> {
     for flushes in 0..2 {
@@ -130,7 +130,7 @@ fn evicted_unaware() -> Result<(), Violation> {
             writer(world).counters().journal.flushes >= before + flushes
                 && world.disk().is_writing(WRITER)
         })?;
-        stage.cut_off(MINUTE);
+        stage.partition(MINUTE);
         stage.world.pause(WRITER, SECOND * 15);
         stage.try_sync("late", asked, SECOND * 20)?;
         stage.crash_and_audit()?;
@@ -138,15 +138,16 @@ fn evicted_unaware() -> Result<(), Violation> {
     Ok(())
 }
 
-/// An operator tells a new leader that a mount is gone, which has its lease still, and syncs.
-pub const FALSE_WORD: Story =
-    Story { name: "a mount syncs that is said to be gone", tell: false_word };
+/// An operator manually fences a mount on a new leader, but the mount still has its lease and
+/// syncs.
+pub const FALSE_WORD: Script =
+    Script { name: "a mount syncs after a wrong manual fence", run: false_word };
 
 fn false_word() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
     stage.sync("first")?;
     let (client, leader) = (stage.journal().client, stage.leader());
-    stage.cut_off(MINUTE);
+    stage.partition(MINUTE);
     stage.world.with(leader, |server: &mut Server<'_>, _| server.stop());
     let file = stage.put("late")?;
     stage.say_gone(client)?;
@@ -156,9 +157,9 @@ fn false_word() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// A leader decides to evict a mount and dies before that is durable; the mount comes back.
-pub const DIES_BEFORE_MARK: Story =
-    Story { name: "a leader dies before its eviction is marked", tell: dies_before_mark };
+/// A leader starts to evict a mount and crashes before that is durable. The mount reconnects.
+pub const DIES_BEFORE_MARK: Script =
+    Script { name: "a leader dies before its eviction is marked", run: dies_before_mark };
 
 fn dies_before_mark() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -166,14 +167,15 @@ fn dies_before_mark() -> Result<(), Violation> {
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
     stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
     stage.world.crash(leader);
-    // The first finds the bulletin changed, and goes to the server.
+    // The first fsync finds the eviction epoch changed, and falls back to the server.
     stage.sync("back")?;
     stage.sync("again")?;
     stage.crash_and_audit()
 }
 
-/// A leader stands still between the two entries of a replay, of which the first is durable.
-pub const DIES_IN_REPLAY: Story = Story { name: "a leader dies in a replay", tell: dies_in_replay };
+/// A leader is paused between the two entries of a replay, of which the first is durable.
+pub const DIES_IN_REPLAY: Script =
+    Script { name: "a leader dies in a replay", run: dies_in_replay };
 
 fn dies_in_replay() -> Result<(), Violation> {
     let mut stage = Stage::new(&[Fault::DiskHeldWrite])?;
@@ -184,12 +186,12 @@ fn dies_in_replay() -> Result<(), Violation> {
     stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
     run(&mut stage.world, SECOND * 2)?;
     stage.world.disk_mut().make_unreadable(last, false);
-    // What it writes of the replay's end lands when another has made it.
-    stage.until("it goes on", |world| {
+    // Its last writes of the replay land after another leader has finished it.
+    stage.until("the replay continues", |world| {
         counted(world, |counters| counters.replayed) > 1 && world.disk().is_writing(leader)
     })?;
     stage.world.pause(leader, SECOND * 10);
-    stage.until("the mount is told", |world| writer(world).state() == MountState::Evicted)?;
+    stage.until("the mount is evicted", |world| writer(world).state() == MountState::Evicted)?;
     stage.demand("it was never served again", writer(&stage.world).refusal().is_none())?;
     run(&mut stage.world, SECOND * 15)?;
     stage.audit()
@@ -200,10 +202,10 @@ fn make_unreadable(stage: &mut Stage, journal: BlockNo, is_so: bool) {
         .for_each(|at| stage.world.disk_mut().make_unreadable(journal.plus(at), is_so));
 }
 
-/// A journal can't be read, by one leader and the next, while another mount wants its files and
-/// reads the feed. Then it can.
-pub const UNREADABLE: Story =
-    Story { name: "a journal can't be read for a while", tell: unreadable };
+/// A journal is unreadable under two successive leaders, while another mount looks up its files and
+/// reads the feed. Then it becomes readable.
+pub const UNREADABLE: Script =
+    Script { name: "a journal can't be read for a while", run: unreadable };
 
 fn unreadable() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -229,11 +231,11 @@ fn unreadable() -> Result<(), Violation> {
     let behind = Position { seq: stable.next(), ..Position::FIRST };
     let page = call(&mut stage.world, OTHER, walk(behind))?.data;
     let mut changed = Page::parse(&page).expect("the mount has made it").entries();
-    stage.demand("the feed goes on with what was replayed", changed.any(|at| at.ino == ino))
+    stage.demand("the feed continues with the replayed changes", changed.any(|at| at.ino == ino))
 }
 
-/// The newest run of a journal can't be read for good, and an operator gives it up.
-pub const GIVEN_UP: Story = Story { name: "an operator gives a journal up", tell: given_up };
+/// The newest run of a journal is permanently unreadable, and an operator abandons the journal.
+pub const GIVEN_UP: Script = Script { name: "an operator abandons a journal", run: given_up };
 
 fn given_up() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -246,12 +248,15 @@ fn given_up() -> Result<(), Violation> {
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 15)?;
     stage.say_gone(journal.client)?;
-    stage.demand("it is told", counted(&stage.world, |counters| counters.journals_damaged) == 1)?;
+    stage.demand(
+        "the corrupt journal is counted",
+        counted(&stage.world, |counters| counters.journals_damaged) == 1,
+    )?;
     stage.audit()
 }
 
-/// What one mount has synced, another changes; then the first dies.
-pub const HANDED_OVER: Story = Story { name: "a synced file is handed over", tell: handed_over };
+/// One mount syncs a file and another changes it. Then the first crashes.
+pub const HANDED_OVER: Script = Script { name: "a synced file is handed over", run: handed_over };
 
 fn handed_over() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -267,19 +272,19 @@ fn handed_over() -> Result<(), Violation> {
     stage.promise("both's", b"one two three");
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 12)?;
-    // It forgets what it has cached.
+    // Drops its caches.
     stage.world.crash(OTHER);
     stage.boot()?;
     stage.audit()
 }
 
-/// A file is synced, removed, and that is synced, before the server has heard of it.
-pub const LOGGED_AND_DELETED: Story =
-    Story { name: "a file is synced and removed", tell: logged_and_deleted };
+/// A file is synced, removed and synced again before the server receives any of it.
+pub const LOGGED_AND_DELETED: Script =
+    Script { name: "a file is synced and removed", run: logged_and_deleted };
 
 fn logged_and_deleted() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
-    // So many that the next entry leaves their run as it is.
+    // Enough files that the next entry does not rewrite their run.
     for number in 0..10 {
         stage.put(&format!("{number}"))?;
     }
@@ -290,9 +295,9 @@ fn logged_and_deleted() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// A file is synced with blocks reserved ahead, and closed; the server wants spare blocks back.
-pub const LOGGED_AND_RECALLED: Story =
-    Story { name: "blocks are recalled that an entry names", tell: logged_and_recalled };
+/// A file with preallocated blocks is synced and closed. Then the server recalls spare blocks.
+pub const LOGGED_AND_RECALLED: Script =
+    Script { name: "blocks are recalled that an entry names", run: logged_and_recalled };
 
 fn logged_and_recalled() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -317,7 +322,8 @@ fn reserve(File { ino, handle, .. }: File, at: u64, len: u64) -> Op {
 }
 
 /// A journal is replayed on a volume that has no more space for files.
-pub const FULL_VOLUME: Story = Story { name: "a journal is replayed on a full volume", tell: full };
+pub const FULL_VOLUME: Script =
+    Script { name: "a journal is replayed on a full volume", run: full };
 
 fn full() -> Result<(), Violation> {
     let mut stage = Stage::new(&[])?;
@@ -339,8 +345,8 @@ fn full() -> Result<(), Violation> {
 }
 
 /// A database appends and overwrites, with fdatasync; all hosts lose power.
-pub const POWER_LOST: Story =
-    Story { name: "data are synced, and all power is lost", tell: power_lost };
+pub const POWER_LOST: Script =
+    Script { name: "data are synced, and all power is lost", run: power_lost };
 
 fn power_lost() -> Result<(), Violation> {
     let mut stage = Stage::new(&[Fault::DiskLost])?;

@@ -1,7 +1,5 @@
-//! Stories of a kernel that has pages of a file which another mount wants. The story is that
-//! kernel, and a slow one.
-//!
-//! What this module deliberately doesn't know: how a kernel finds its pages.
+//! Scripts in which a kernel has cached pages of a file that another mount needs. The script acts
+//! as that kernel, and is slow.
 
 use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
@@ -18,7 +16,7 @@ use outrider_core::lock::Mode;
 const MAPPER: HostId = HostId(1);
 const OTHER: HostId = HostId(2);
 
-/// The write waits until the pages are gone, and what is asked for meanwhile shows it.
+/// The write waits until the pages are invalidated, and a page read meanwhile returns the new data.
 pub(super) fn mapped_and_written() -> Result<(), Violation> {
     let (mut world, mapped, other) = mapping(23, false)?;
     let world = &mut world;
@@ -30,10 +28,11 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
     forget(world, Mode::Null)?;
     end(world, OTHER, written)?;
     let page = end(world, MAPPER, asked)?.data;
-    require(world, page == b"new", "a page was read that its recall has missed")
+    require(world, page == b"new", "a page read escaped its invalidation")
 }
 
-/// Pages are read until all have heard, and no longer. Each answer says how long the file is.
+/// Page reads are served until the reply barrier is passed, and no longer. Each reply has the
+/// file's size.
 pub(super) fn told_and_paging() -> Result<(), Violation> {
     let mut limits = MountLimits::small();
     limits.locks.valid = TIMING.lease / 10;
@@ -62,7 +61,7 @@ pub(super) fn told_and_paging() -> Result<(), Violation> {
     require(world, is_right, "pages came with the wrong size")
 }
 
-/// The read waits until what was stored is written, past all who wait for more pages.
+/// The read waits for the write-back, which overtakes the waiting page reads.
 pub(super) fn stored_and_read() -> Result<(), Violation> {
     let (mut world, mapped, File { ino, handle, .. }) = mapping(24, true)?;
     let world = &mut world;
@@ -83,7 +82,7 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
     Ok(())
 }
 
-/// What a host has kept of a block isn't what it reads after a change, here or there.
+/// A cached block is not returned after a local or remote change.
 pub(super) fn kept_and_changed() -> Result<(), Violation> {
     let (mut world, mapped, File { ino, handle, .. }) = mapping(25, false)?;
     let world = &mut world;
@@ -108,7 +107,7 @@ pub(super) fn kept_and_changed() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A write ends before an earlier read only if that is of other blocks.
+/// A write completes before an earlier read only if they touch different blocks.
 pub(super) fn read_and_passed() -> Result<(), Violation> {
     let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;
     let world = &mut world;
@@ -161,7 +160,7 @@ fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data:
     begin_with(world, host, op, data)
 }
 
-/// Answers the recall, which must leave the pages that this covers.
+/// Completes the invalidation, which must keep the pages that mode `kept` covers.
 fn forget(world: &mut World, kept: Mode) -> Result<(), Violation> {
     let recalled = world.with(MAPPER, |at: &mut Platform, now| {
         let recall = at.recalls.pop_front()?;
@@ -176,6 +175,6 @@ fn has_ended(world: &World, host: HostId, call: u64) -> bool {
 }
 
 fn require(world: &World, holds: bool, what: &str) -> Result<(), Violation> {
-    let violation = || Violation { at: world.now(), checker: "story", what: what.to_owned() };
+    let violation = || Violation { at: world.now(), checker: "script", what: what.to_owned() };
     holds.then_some(()).ok_or_else(violation)
 }

@@ -1,22 +1,19 @@
-//! Compaction as mounts of the bare protocol do it: most do what they are asked, and some do
-//! anything else.
+//! Remote compaction in the minimal mounts. Most requests are executed, and some meet misbehaviour.
 //!
-//! | a mount | and the server |
+//! | the mount | the server |
 //! |---|---|
-//! | does it | has the runs |
-//! | refuses | gives the space back, and asks another |
-//! | begins, and never says what came of it | gives it to another after a while |
-//! | says late that it has failed | knows of it, or not any more |
-//! | says what can't be | doesn't take it |
-//! | says something of what is over | answers, and nothing changes |
-//! | answers only after a while | waits as for any answer |
+//! | compacts | records the runs |
+//! | refuses | frees the space, and picks another mount |
+//! | accepts, and never reports | reassigns the compaction after a timeout |
+//! | reports a failure late | may no longer know the compaction |
+//! | reports an impossible result | rejects it |
+//! | reports on a finished compaction | replies, and changes nothing |
+//! | replies after a delay | waits as for any reply |
 //!
 //! # Invariants
 //!
-//! * Only what was lent is written, and nothing after the mount has said that it is over: that much
-//!   a server must be able to count on.
-//!
-//! What this module deliberately doesn't know: what a server makes of it.
+//! * The mount writes only to lent space, and not after it has reported a result. A server must be
+//!   able to rely on that.
 
 use super::volume;
 use crate::sim::rng::Rng;
@@ -36,7 +33,7 @@ use outrider_hal::{BlockRequest, Completion, Instant, Tag};
 /// Tags of its block requests begin here.
 pub(super) const TAG_BASE: u64 = 1 << 40;
 
-/// Something that is said at some time.
+/// A fabricated result, to be sent at a given time.
 #[derive(Debug, Clone)]
 struct Claim {
     id: u64,
@@ -50,16 +47,16 @@ enum What {
     Made(Vec<ManifestEntry>),
 }
 
-/// How a mount takes what it is asked.
+/// How a mount responds to compaction requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::scenario) enum Manners {
-    /// As chance will have it, each time anew: see the module.
+    /// At random for each request: see the module's table.
     Any,
-    /// It does it.
+    /// It compacts.
     Good,
-    /// It begins, and says nothing any more.
+    /// It accepts, and never reports.
     Silent,
-    /// It has said that it is not to be asked.
+    /// It announces that it accepts no compactions.
     Idle,
 }
 
@@ -68,11 +65,11 @@ pub(super) struct Compacting {
     manners: Manners,
     compactor: Compactor<'static>,
     claims: Vec<Claim>,
-    /// Requests that are not answered.
+    /// Requests in flight.
     asked: Vec<RequestId>,
-    /// One of them is a claim.
+    /// Whether one of them is a fabricated result.
     said: bool,
-    /// An answer that waits.
+    /// A delayed reply.
     answer: Option<(Ticket, Instant)>,
     retry_at: Instant,
 }
@@ -95,20 +92,20 @@ impl Compacting {
         })
     }
 
-    /// The mount is going: nothing is done any more.
+    /// Cancels all work, because the mount is leaving.
     pub(super) fn close(&mut self) {
         self.compactor.handle_server();
         self.claims.clear();
     }
 
-    /// A server that knows of nothing has welcomed the mount, or will.
+    /// Resets the state for a new session.
     pub(super) fn drop_all(&mut self) {
         self.close();
         self.asked.clear();
         (self.said, self.answer) = (false, None);
     }
 
-    /// Whether nothing of it is being written.
+    /// Whether no compaction is writing.
     pub(super) fn is_idle(&self) -> bool {
         self.compactor.is_idle()
     }
@@ -123,7 +120,7 @@ impl Compacting {
         Some(BlockRequest { tag: Tag(TAG_BASE + request.tag.0), op: request.op })
     }
 
-    /// Takes the message at the head, if it is about this. Whether it was.
+    /// Handles the next message if it is about compaction. Returns whether it was.
     pub(super) fn on_message(
         &mut self,
         now: Instant,
@@ -166,7 +163,7 @@ impl Compacting {
         let late = now.plus(entropy.within(1..=90) as u32 * SECOND);
         match manner {
             0 => error = Some(ErrorCode::Busy),
-            // Nothing is ever said.
+            // Never reports.
             1 => {}
             2 => {
                 let what = What::Failed(ErrorCode::Io);
@@ -186,7 +183,7 @@ impl Compacting {
             _ => {
                 error = self.compactor.handle_compact(&asked).err();
                 if manner == 4 {
-                    // It is over by then, or very late.
+                    // Also reports on a compaction that the server does not know.
                     let what = What::Failed(ErrorCode::Io);
                     self.claims.push(Claim { id: asked.id + 1_000_000, at: late, what });
                 }
@@ -196,7 +193,7 @@ impl Compacting {
         match error {
             Some(error) => drop(session.answer(ticket, &Outcome::Failed(error, None))),
             None if is_odd && entropy.below(10) == 0 && self.answer.is_none() => {
-                // What is behind it doesn't wait for that.
+                // Later messages do not wait for this reply.
                 session.recorded(ticket);
                 let at = now.plus(entropy.within(0..=3000) as u32 * MILLI);
                 self.answer = Some((ticket, at));
@@ -205,7 +202,7 @@ impl Compacting {
         }
     }
 
-    /// Goes on, and says what there is to say. A mount that is leaving says nothing new.
+    /// Advances compactions and sends what is due. A mount that is leaving sends no new requests.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -251,8 +248,7 @@ impl Compacting {
         more
     }
 
-    /// When there is something to say that can be said. Otherwise the answer to what was said
-    /// before is what happens next.
+    /// When the next message can be sent. `None` if it must wait for a reply.
     pub(super) fn timeout(
         &self,
         session: &ClientSession<'static>,
@@ -269,7 +265,7 @@ impl Compacting {
     }
 }
 
-/// The same run, said to stand right behind the start of what was lent for this number.
+/// The entry, altered to start one block into the extent that was lent for `run`.
 fn astray(mut entry: ManifestEntry, run: u64, extent: Extent) -> ManifestEntry {
     entry.run = run.into();
     entry.blkno = (extent.start().0 + 1).into();

@@ -1,11 +1,11 @@
-//! What a raw mount does with locks: a few operations that each take one, use it for a while and
-//! give it back, under a lease that it renews by asking anything and being answered.
+//! Locking in the minimal mounts: a few operations each acquire a lock, use it for a while and
+//! release it. Any answered request can renew the lease.
 //!
 //! # Invariants
 //!
-//! * Everything goes through the lock client of the core; this file only carries messages.
-//! * The lease counts from when the question was made, so it is over well before a server that was
-//!   not heard any more may evict.
+//! * Everything goes through the core's lock client; this module only carries messages.
+//! * The lease counts from when the request was sent, so it expires well before the server may
+//!   evict.
 
 use crate::check::server::Log;
 use crate::sim::rng::Rng;
@@ -27,12 +27,12 @@ use std::time::Duration;
 use zerocopy::little_endian::U64;
 
 const OPS: u32 = 3;
-/// Locks of each kind that the mounts fight for.
+/// Contended locks of each kind.
 const NAMES: u64 = 3;
-/// Locks in a batch of what is held: few, so that there are several batches.
+/// Locks in a recovery batch: few, so that there are several batches.
 const BATCH: usize = 2;
 
-/// What an operation does.
+/// The state of an operation.
 #[derive(Debug, Clone, Copy)]
 enum Doing {
     Nothing { until: Instant },
@@ -43,22 +43,22 @@ enum Doing {
 /// The locks of one client.
 pub(super) struct Locking {
     locks: LockClient<'static>,
-    /// How long a mount that was heard may go on.
+    /// The lease duration.
     lease: Duration,
     term: Term,
     ops: [Doing; OPS as usize],
     renewal: Option<(RequestId, Instant)>,
     renew_at: Instant,
     lease_until: Instant,
-    /// When the question was made that the lease counts from.
+    /// When the request that the lease counts from was sent.
     lease_made: Instant,
     /// Grants so far.
     pub(super) grants: u64,
-    /// As what each lock was granted last.
+    /// The last granted mode of each lock.
     modes: BTreeMap<LockName, Mode>,
     question: Option<(RequestId, Vec<U64>)>,
     ask_at: Instant,
-    /// Nameless inodes that it uses.
+    /// Orphan inodes that it uses.
     uses: BTreeSet<u64>,
 }
 
@@ -86,7 +86,7 @@ fn lock_client() -> LockClient<'static> {
 }
 
 impl Locking {
-    /// The locks of a new client, which may go on for so long when it was heard.
+    /// The lock state of a new client.
     pub(super) fn new(lease: Duration) -> Locking {
         Locking {
             locks: lock_client(),
@@ -105,23 +105,23 @@ impl Locking {
         }
     }
 
-    /// What is held, whatever the lease.
+    /// The locks held, even if the lease has expired.
     pub(super) fn held(&self) -> impl Iterator<Item = (LockName, Mode)> + '_ {
         let views = self.locks.views().map(|view| (view.name, view.mode));
         views.filter(|(_, mode)| *mode != Mode::Null)
     }
 
-    /// When the question was made that the lease counts from, and the one under way.
+    /// When the renewal that the lease counts from was sent, and the one in flight.
     pub(super) fn renewals(&self) -> (Instant, Option<Instant>) {
         (self.lease_made, self.renewal.map(|(_, made)| made))
     }
 
-    /// Which nameless inodes this client uses.
+    /// The orphan inodes that this client uses.
     pub(super) fn uses(&self) -> &BTreeSet<u64> {
         &self.uses
     }
 
-    /// How long its operations have waited already: what each waits for.
+    /// The locks that its operations wait for.
     pub(super) fn waiting(&self) -> Vec<LockName> {
         let waits = |doing: &Doing| match doing {
             Doing::Waiting { name } => Some(*name),
@@ -138,7 +138,7 @@ impl Locking {
 
     pub(super) fn on_tell(&mut self, now: Instant, tell: &LockTell, log: &mut Log) {
         let message = ToClient::parse(&tell.lock);
-        log.demand(message.is_ok(), || format!("{tell:?} means nothing"));
+        log.demand(message.is_ok(), || format!("invalid lock message: {tell:?}"));
         let Ok(message) = message else { return };
         if let (ToClient::Grant { name, mode, .. }, Some(root)) = (&message, &tell.root) {
             log.granted(*name, self.term, root.commit);
@@ -180,7 +180,7 @@ impl Locking {
         used
     }
 
-    /// A request was answered: the server has heard this client since it was made.
+    /// Renews the lease if this is the reply to the renewal. Returns whether it is.
     pub(super) fn on_answer(&mut self, now: Instant, name: RequestId) -> bool {
         let Some((_, made)) = self.renewal.filter(|(asked, _)| *asked == name) else {
             return false;
@@ -192,7 +192,7 @@ impl Locking {
         true
     }
 
-    /// The question about nameless inodes was answered.
+    /// Handles the reply to an orphan query.
     pub(super) fn on_orphans(&mut self, unused: Option<InoSet>, me: ClientId, log: &mut Log) {
         let Some((_, inos)) = self.question.take() else { return };
         let Some(unused) = unused else { return };
@@ -201,7 +201,7 @@ impl Locking {
         }
     }
 
-    /// Goes on, and sends what there is to say, unless the mount is about to leave.
+    /// Advances the operations and, unless the mount is leaving, sends pending messages.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -297,7 +297,7 @@ impl Locking {
         }
     }
 
-    /// When something is due.
+    /// The next deadline.
     pub(super) fn timeout(&self, now: Instant) -> Option<Instant> {
         let due = self.ops.iter().filter_map(|doing| match doing {
             Doing::Nothing { until } | Doing::Using { until, .. } => Some(*until),

@@ -1,11 +1,10 @@
-//! Runs as mounts write them, and reading all that a root's runs hold together.
+//! Building runs as mounts do, and reading all items of a root's runs.
 //!
 //! # Invariants
 //!
-//! * What a run holds is known to whoever decided on it: what the server makes of it is compared
-//!   with that.
-//! * Reading goes the way a mount's does, through [`Fill`], and sees the blocks that a reader would
-//!   see now.
+//! * The contents of each run are recorded when it is built, and the server's compaction results
+//!   are compared with them.
+//! * Reads go through [`Fill`], as a mount's do, and see the blocks that a reader would see now.
 
 use super::{BLOCKS, volume};
 use crate::sim::rng::Rng;
@@ -41,13 +40,13 @@ const KEYS: u64 = 600;
 /// Values are at least so long. With this, the items of one run fill its blocks but for a few.
 const VALUE_BYTES: u64 = 40;
 
-/// What a run holds: each key with its value, or with nothing, if it deletes it.
+/// A run's contents: each key with its value, or `None` for a tombstone.
 pub type Items = BTreeMap<KeyBytes, Option<Vec<u8>>>;
 
-/// A run, as the mount that made it knows it.
+/// A built run and its contents.
 #[derive(Debug, Clone)]
 pub struct Made {
-    /// What the manifest is told.
+    /// Its manifest entry.
     pub entry: ManifestEntry,
     /// What is in it.
     pub items: Rc<Items>,
@@ -55,7 +54,7 @@ pub struct Made {
     pub blocks: Rc<BTreeMap<u64, Block>>,
 }
 
-/// Limits with which so few runs are merged often, and hold transactions back at times.
+/// Limits under which a few runs cause frequent compactions, and sometimes throttle transactions.
 #[must_use]
 pub fn limits(clients: u16) -> ServerLimits {
     let merging = Policy { level_0_runs: 4, level_0_blocks: 20, small_blocks: 4, fanout: 2 };
@@ -167,7 +166,7 @@ const LIMITS: Limits = Limits {
 const WINDOW: WindowLimits = WindowLimits { items: 64, bytes: 16 * ITEM_BYTES_MAX };
 const JOB: RequestId = RequestId { index: 0, generation: 0 };
 
-/// Reads all there is. Carved once.
+/// A reusable reader of all items.
 pub struct Reader {
     cache: Cache<'static>,
     fill: Fill<'static>,

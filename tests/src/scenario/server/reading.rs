@@ -1,17 +1,16 @@
-//! A reader of older roots: it has one pinned, reads all that it leads to, slowly, and starts over.
+//! A reader of old roots: it pins a root, slowly reads every block that is reachable from it, and
+//! starts over.
 //!
 //! ```text
-//!   Asking ----> Ring ----> Choosing ----> Reading ----> Doubting ----> Looking ----> Asking
-//!     a pin      newest     that root      all blocks    has the pin    is there a root of a
-//!                root                                    held?          later term?
+//!   Pinning ----> Ring ----> Choosing ----> Reading ----> Confirming ----> Rechecking ----> Pinning
+//!     a pin       newest     that root      all blocks    has the pin      is there a root
+//!                 root                                    held?            of a later term?
 //! ```
 //!
 //! # Invariants
 //!
-//! * It reads nodes and runs, and nothing of what they say but where there is more to read.
-//! * What it says of a root it says after the pin was answered for, and the ring read after that.
-//!
-//! What this module deliberately doesn't know: how a pin is kept.
+//! * It reads nodes and runs, and interprets only their references to other blocks.
+//! * It reports on a root only after the server has confirmed the pin and the ring has been reread.
 
 use super::LINK;
 use crate::check::readers::Log;
@@ -38,12 +37,11 @@ use std::rc::Rc;
 use std::time::Duration;
 use zerocopy::FromBytes;
 
-/// From one block to the next: so that all of them take longer than many commits, and some longer
-/// than a lease.
+/// Delay between blocks. A full read then spans many commits, and sometimes a lease.
 const PACE: Duration = MILLI.saturating_mul(100);
-/// After a pin was refused.
+/// Delay after a pin was refused.
 const REST: Duration = SECOND.saturating_mul(2);
-/// From one request for more to the next.
+/// Interval between pin renewals.
 const RENEW: Duration = SECOND.saturating_mul(5);
 const ROOTS: u64 = 2 * ROOT_PAIRS;
 const TAG: Tag = Tag(2000);
@@ -73,7 +71,7 @@ impl Reading {
             volume: self.volume,
             log: Rc::clone(&self.log),
             entropy: Rng::new(0),
-            phase: Phase::Asking,
+            phase: Phase::Pinning,
             pin: None,
             root: None,
             left: Vec::new(),
@@ -106,14 +104,14 @@ impl Program for Reading {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Asking,
-    /// The root of this number is read.
+    Pinning,
+    /// Reading this block of the root ring.
     Ring(u64),
     Choosing,
     Reading,
-    Doubting,
-    /// So is it again.
-    Looking(u64),
+    Confirming,
+    /// Rereading this block of the root ring.
+    Rechecking(u64),
 }
 
 /// A block that is to be read, and what it must be.
@@ -134,7 +132,7 @@ pub struct Reader {
     pin: Option<Pin>,
     root: Option<Root>,
     left: Vec<Wanted>,
-    /// The first block that was something else.
+    /// The first block that failed verification.
     wrong: Option<String>,
     /// A root of a later term was seen.
     is_superseded: bool,
@@ -151,12 +149,12 @@ impl Reader {
     }
 
     fn start_over(&mut self, at: Instant) {
-        (self.phase, self.next_at) = (Phase::Asking, at);
+        (self.phase, self.next_at) = (Phase::Pinning, at);
         (self.pin, self.root, self.wrong, self.is_superseded) = (None, None, None, false);
         self.left.clear();
     }
 
-    /// Asks what the phase wants to know, or for more of the pin when it is time.
+    /// Sends the request of the current phase, or renews the pin when that is due.
     fn ask(&mut self, now: Instant) {
         if self.asked || !self.caller.session.is_up() || self.next_at > now {
             return;
@@ -165,8 +163,8 @@ impl Reader {
         let renew =
             |pin: &Pin, commit| PinRequest::Renew { term: pin.term, number: pin.number, commit };
         let request = match (self.phase, &self.pin) {
-            (Phase::Asking, _) => PinRequest::New,
-            (Phase::Choosing | Phase::Doubting, Some(pin)) => renew(pin, commit),
+            (Phase::Pinning, _) => PinRequest::New,
+            (Phase::Choosing | Phase::Confirming, Some(pin)) => renew(pin, commit),
             (Phase::Reading, Some(pin)) if self.renew_at <= now => renew(pin, commit),
             (_, _) => return,
         };
@@ -178,7 +176,7 @@ impl Reader {
         self.asked = false;
         let mut log = self.log.borrow_mut();
         match (answer, self.phase) {
-            (Ok(pin), Phase::Asking) => {
+            (Ok(pin), Phase::Pinning) => {
                 (self.pin, self.phase) = (Some(pin), Phase::Ring(0));
             }
             (Ok(_), Phase::Choosing) => {
@@ -197,9 +195,9 @@ impl Reader {
                 self.left = nodes.map(|tree| Wanted::Node(tree.node)).collect();
                 self.phase = Phase::Reading;
             }
-            (Ok(_), Phase::Doubting) => self.phase = Phase::Looking(0),
-            (Ok(_), Phase::Ring(_) | Phase::Reading | Phase::Looking(_)) => {}
-            (Err(_), Phase::Asking) => {
+            (Ok(_), Phase::Confirming) => self.phase = Phase::Rechecking(0),
+            (Ok(_), Phase::Ring(_) | Phase::Reading | Phase::Rechecking(_)) => {}
+            (Err(_), Phase::Pinning) => {
                 log.refused += 1;
                 self.next_at = now.plus(REST);
             }
@@ -228,16 +226,16 @@ impl Reader {
     /// Reads the next block, if it is time.
     fn read(&mut self, now: Instant) {
         let blkno = match self.phase {
-            Phase::Ring(number) | Phase::Looking(number) => ROOT_BLKNO.plus(number),
+            Phase::Ring(number) | Phase::Rechecking(number) => ROOT_BLKNO.plus(number),
             Phase::Reading if self.next_at <= now => match self.left.last() {
                 Some(Wanted::Node(at)) => at.blkno(),
                 Some(Wanted::Run(promise)) => promise.blkno,
                 None => {
-                    self.phase = Phase::Doubting;
+                    self.phase = Phase::Confirming;
                     return self.ask(now);
                 }
             },
-            Phase::Reading | Phase::Asking | Phase::Choosing | Phase::Doubting => return,
+            Phase::Reading | Phase::Pinning | Phase::Choosing | Phase::Confirming => return,
         };
         if let Some(buffer) = self.buffer.take() {
             let op = BlockOp::Read(blkno, buffer);
@@ -250,14 +248,14 @@ impl Reader {
             unreachable!("it only reads")
         };
         if done.result.is_err() {
-            // Nothing is known of the block: another time.
+            // The read failed; retry later.
             self.next_at = now.plus(PACE);
         } else {
             match self.phase {
                 Phase::Ring(number) => self.on_root(now, number, blkno, block),
-                Phase::Looking(number) => self.on_look(now, number, blkno, block),
+                Phase::Rechecking(number) => self.on_recheck(now, number, blkno, block),
                 Phase::Reading => self.on_block(now, block),
-                Phase::Asking | Phase::Choosing | Phase::Doubting => {}
+                Phase::Pinning | Phase::Choosing | Phase::Confirming => {}
             }
         }
         self.buffer = Some(block);
@@ -302,12 +300,12 @@ impl Reader {
             (Ok(()), Wanted::Run(_)) => {}
             (Err(what), _) => {
                 self.wrong = Some(format!("{wanted:?} is not there: {what:?}"));
-                self.phase = Phase::Doubting;
+                self.phase = Phase::Confirming;
             }
         }
     }
 
-    /// What a node leads to is to be read.
+    /// Queues the blocks that a node refers to.
     fn follow(&mut self, node: &TreeNode<'_>) {
         for index in 0..node.count() {
             if node.level() > 0 {
@@ -330,11 +328,11 @@ impl Reader {
         }
     }
 
-    fn on_look(&mut self, now: Instant, number: u64, blkno: BlockNo, block: &Block) {
+    fn on_recheck(&mut self, now: Instant, number: u64, blkno: BlockNo, block: &Block) {
         let root = Root::open(block, &self.volume(), blkno, self.volume.blocks()).ok();
         let term = self.root.as_ref().map(Root::term);
         self.is_superseded |= root.is_some_and(|root| Some(root.term()) > term);
-        self.phase = Phase::Looking(number + 1);
+        self.phase = Phase::Rechecking(number + 1);
         if number + 1 < ROOTS {
             return;
         }
@@ -362,7 +360,7 @@ impl Node<'static> for Reader {
         self.caller.dial(now, &mut self.actions);
         while let Some(event) = self.caller.session.poll_event() {
             match event {
-                // What was asked over another connection is asked again.
+                // A request sent on an earlier connection is sent again.
                 ClientSessionEvent::Up { .. } => self.asked = false,
                 ClientSessionEvent::Message => self.on_message(now),
             }
@@ -381,12 +379,12 @@ impl Node<'static> for Reader {
     fn poll_timeout(&self) -> Option<Instant> {
         let up = self.caller.session.is_up() && !self.asked;
         let next = match self.phase {
-            Phase::Asking | Phase::Choosing | Phase::Doubting => up.then_some(self.next_at),
+            Phase::Pinning | Phase::Choosing | Phase::Confirming => up.then_some(self.next_at),
             Phase::Reading => {
                 let read = self.buffer.is_some().then_some(self.next_at);
                 read.into_iter().chain(up.then_some(self.renew_at)).min()
             }
-            Phase::Ring(_) | Phase::Looking(_) => self.buffer.is_some().then_some(Instant(0)),
+            Phase::Ring(_) | Phase::Rechecking(_) => self.buffer.is_some().then_some(Instant(0)),
         };
         [next, self.caller.poll_timeout()].into_iter().flatten().min()
     }

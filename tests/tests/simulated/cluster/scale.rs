@@ -1,14 +1,14 @@
-//! A leader of many mounts that hold many locks crashes.
+//! Lock recovery after the crash of a leader with many mounts and locks.
 
-use outrider_tests::scenario::scale::Crowd;
+use outrider_tests::scenario::scale::Scale;
 use std::time::Duration;
 
-/// What recovery may take, in virtual time, for two hundred mounts with ten thousand locks each.
+/// The limit on recovery, in virtual time, for 200 mounts with 10,000 locks each.
 const LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
-fn what_many_mounts_hold_is_recovered_quickly() {
-    let took = Crowd { mounts: 200, locks: 100 }.gather(1).run().unwrap();
+fn locks_of_many_mounts_are_recovered_quickly() {
+    let took = Scale { mounts: 200, locks: 100 }.gather(1).run().unwrap();
     println!("{took:?}");
     assert_eq!(took.granted, took.recovered);
     assert!(took.recovery < LIMIT, "{took:?}");

@@ -55,17 +55,17 @@ fn every_fault_happens() {
     };
     for scenario in ALL {
         let mut coverage = Coverage::new();
-        let demands = (scenario.demands)().without(rare(scenario));
+        let required_faults = (scenario.required_faults)().without(rare(scenario));
         for seed in 0..seeds(scenario) {
             let report = scenario.run(&mut (scenario.world)(seed));
             assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
             coverage.add(&report.coverage);
             // The counters have what the others seldom do.
-            if scenario.name != "counter" && coverage.missing(demands).is_empty() {
+            if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
                 break;
             }
         }
-        assert_eq!(coverage.missing(demands), [], "{}", scenario.name);
+        assert_eq!(coverage.missing(required_faults), [], "{}", scenario.name);
         all.add(&coverage);
     }
     println!("{}", all.report());

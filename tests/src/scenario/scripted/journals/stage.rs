@@ -1,13 +1,12 @@
-//! Where the stories of journals take place: two servers, a mount that syncs, and another.
+//! The fixture of the journal scripts: two servers, a mount that syncs, and a second mount.
 //!
 //! # Invariants
 //!
-//! * What the writer was told is durable is written down, and at the end the other mount finds it.
-//!
-//! What this module deliberately doesn't know: which story it is.
+//! * [`Stage::synced`] records everything that was reported durable to the writer. At the end the
+//!   other mount must find it.
 
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
-use super::super::{cut_off, leader};
+use super::super::{leader, partition};
 use crate::check::Violation;
 use crate::crash::recovery::first_wrong;
 use crate::fixtures::journals::{self, Journal};
@@ -35,7 +34,7 @@ pub(super) const OTHER: HostId = HostId(SERVERS + 1);
 pub(super) struct Stage {
     pub(super) world: World,
     volume: Super,
-    /// What each file must hold; nothing: it must be gone.
+    /// The expected contents of each file; `None` if it must not exist.
     pub(super) synced: BTreeMap<String, Option<Vec<u8>>>,
 }
 
@@ -54,12 +53,12 @@ pub(super) fn writer(world: &World) -> &Mount<'static> {
 }
 
 impl Stage {
-    /// All are up. These faults strike wherever they can.
+    /// Starts all hosts. The given faults occur at every opportunity.
     pub(super) fn new(faults: &[Fault]) -> Result<Stage, Violation> {
         Stage::with_limits(faults, MountLimits::small())
     }
 
-    /// The same, with these limits for both mounts.
+    /// As [`new`](Self::new), with these limits for both mounts.
     pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Stage, Violation> {
         let ((image, volume), root, survives) =
             (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
@@ -87,8 +86,8 @@ impl Stage {
     }
 
     pub(super) fn demand(&self, what: &str, is_so: bool) -> Result<(), Violation> {
-        let (at, what) = (self.world.now(), format!("it isn't so that {what}"));
-        if is_so { Ok(()) } else { Err(Violation { at, checker: "story", what }) }
+        let (at, what) = (self.world.now(), format!("expectation failed: {what}"));
+        if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
     }
 
     pub(super) fn until(
@@ -101,12 +100,12 @@ impl Stage {
     }
 
     pub(super) fn leader(&self) -> HostId {
-        leader(&self.world).expect("somebody leads")
+        leader(&self.world).expect("there is a leader")
     }
 
-    /// The writer reaches no server for so long.
-    pub(super) fn cut_off(&mut self, how_long: Duration) {
-        cut_off(&mut self.world, WRITER, SERVERS, how_long);
+    /// Partitions the writer from all servers.
+    pub(super) fn partition(&mut self, how_long: Duration) {
+        partition(&mut self.world, WRITER, SERVERS, how_long);
     }
 
     /// Shuts down all servers.
@@ -124,14 +123,14 @@ impl Stage {
         all.find(|journal| Some(journal.client) == client).expect("it has one")
     }
 
-    /// The writer makes a file that holds its name.
+    /// Creates a file on the writer, with its name as its contents.
     pub(super) fn put(&mut self, name: &str) -> Result<File, Violation> {
         let file = create_named(&mut self.world, WRITER, name)?;
         write(&mut self.world, file, 0, name.as_bytes())?;
         Ok(file)
     }
 
-    /// The same, durably.
+    /// As [`put`](Self::put), followed by fsync.
     pub(super) fn sync(&mut self, name: &str) -> Result<File, Violation> {
         let file = self.put(name)?;
         call(&mut self.world, WRITER, fsync(file))?;
@@ -143,7 +142,7 @@ impl Stage {
         self.synced.insert(name.to_owned(), Some(data.to_vec()));
     }
 
-    /// Waits so long for the fsync of a file that was put, which counts if it succeeds.
+    /// Waits up to `how_long` for an fsync. If it succeeds, the audit will expect the file.
     pub(super) fn try_sync(
         &mut self,
         name: &str,
@@ -163,10 +162,10 @@ impl Stage {
         self.until("a transaction is sent", |world| writer(world).counters().transactions > before)
     }
 
-    /// An operator says that this client is gone, and is heard.
+    /// Fences the client manually, and waits until the leader has accepted that.
     pub(super) fn say_gone(&mut self, client: ClientId) -> Result<(), Violation> {
         let host = self.world.add_host("operator", Word { volume: self.volume, client });
-        self.until("the word is taken", |world| {
+        self.until("the manual fence is accepted", |world| {
             world.guest(host).is_some_and(|at: &Operator| at.is_heard)
         })
     }
@@ -186,7 +185,7 @@ impl Stage {
         }
     }
 
-    /// The other mount finds all that was synced, in a volume that is whole.
+    /// Checks that the other mount finds everything synced, and that the volume is consistent.
     pub(super) fn audit(&mut self) -> Result<(), Violation> {
         for (name, synced) in self.synced.clone() {
             let mut found = None;
@@ -198,10 +197,10 @@ impl Stage {
             self.demand(&format!("the file {name:?} is as it was synced"), found == synced)?;
         }
         let wrong = first_wrong(&self.world.disk().image(), &self.volume);
-        self.demand(&format!("the volume is whole: {wrong:?}"), wrong.is_none())
+        self.demand(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())
     }
 
-    /// The writer dies, and nothing is lost.
+    /// Crashes the writer, and checks that nothing is lost.
     pub(super) fn crash_and_audit(&mut self) -> Result<(), Violation> {
         self.world.crash(WRITER);
         self.audit()

@@ -1,6 +1,6 @@
 //! Scripted scenarios for whole-mount syncs: syncfs, idle sync, and unmount without a server.
 
-use super::super::{Story, run};
+use super::super::{Script, run};
 use super::stage::{Stage, WRITER, writer};
 use crate::check::Violation;
 use crate::sim::faults::Fault;
@@ -35,8 +35,8 @@ fn lose_power_and_audit(stage: &mut Stage) -> Result<(), Violation> {
 }
 
 /// All hosts lose power the moment a syncfs completes.
-pub const THEN_POWER_LOSS: Story =
-    Story { name: "syncfs, then power loss", tell: syncfs_then_power_loss };
+pub const THEN_POWER_LOSS: Script =
+    Script { name: "syncfs, then power loss", run: syncfs_then_power_loss };
 
 fn syncfs_then_power_loss() -> Result<(), Violation> {
     for stage in stages() {
@@ -53,13 +53,13 @@ fn syncfs_then_power_loss() -> Result<(), Violation> {
 }
 
 /// Without a lease, syncfs succeeds on a clean mount, waits on a dirty one, and fails on eviction.
-pub const IN_OUTAGE: Story = Story { name: "syncfs in an outage", tell: syncfs_in_outage };
+pub const IN_OUTAGE: Script = Script { name: "syncfs in an outage", run: syncfs_in_outage };
 
 fn syncfs_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
         let mut stage = Stage::new(&[])?;
         stage.sync("first")?;
-        stage.cut_off(SECOND * 20);
+        stage.partition(SECOND * 20);
         if is_dirty {
             stage.put("lost")?;
         }
@@ -76,7 +76,7 @@ fn syncfs_in_outage() -> Result<(), Violation> {
 }
 
 /// With idle sync, changes survive a power loss that comes long before the periodic commit.
-pub const IDLE: Story = Story { name: "idle sync, then power loss", tell: idle_then_power_loss };
+pub const IDLE: Script = Script { name: "idle sync, then power loss", run: idle_then_power_loss };
 
 fn idle_then_power_loss() -> Result<(), Violation> {
     for stage in stages() {
@@ -97,8 +97,8 @@ fn idle_then_power_loss() -> Result<(), Violation> {
 }
 
 /// A client unmounts while no server runs, and its host is switched off before one returns.
-pub const UNMOUNT_IN_OUTAGE: Story =
-    Story { name: "unmount in an outage, then power loss", tell: unmount_in_outage };
+pub const UNMOUNT_IN_OUTAGE: Script =
+    Script { name: "unmount in an outage, then power loss", run: unmount_in_outage };
 
 fn unmount_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
