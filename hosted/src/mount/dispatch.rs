@@ -133,7 +133,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         }
         dispatcher.spawn("io-uring".to_owned(), |this| {
             this.workers.run_ring(|id, data, end| {
-                this.deliver(&mut this.end_transfer(id, Some(data), end))
+                this.deliver(&mut this.end_transfer(id, Some(data), end));
             });
         })?;
         dispatcher.spawn("atime".to_owned(), |this| {

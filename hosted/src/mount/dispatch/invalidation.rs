@@ -33,7 +33,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             Action::Run(_) => self.defer(action),
             Action::RepliesApplied(recall) => self.drive_core(|core, now| core.heard(now, &recall)),
             Action::Invalidated(recall) => {
-                self.drive_core(|core, now| core.forgotten(now, &recall))
+                self.drive_core(|core, now| core.forgotten(now, &recall));
             }
         }
     }
