@@ -60,19 +60,17 @@ pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 
 use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
+use crate::format::Term;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
-use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::store::Store;
-use clients::eviction_epoch::EpochWriter;
 use events::Events;
 use heapless::Deque;
-use net::reach_probes::Knocks;
-use outrider_hal::{Endpoint, Instant, StreamId};
-use request::Scratch;
+use net::Network;
+use outrider_hal::{Instant, StreamId};
 use term::Office;
 use timers::Timers;
 use trace::ServerTrace;
@@ -97,34 +95,20 @@ enum Phase {
 /// The server. See the module.
 pub struct Server<'m> {
     config: ServerConfig,
-    endpoint: Endpoint,
     voter: Voter<'m>,
     store: Store<'m>,
     sessions: ServerSessions<'m>,
+    net: Network<'m>,
     phase: Phase,
-    /// The per-term state of the leader.
+    /// The state that the server uses while it leads.
     office: Office<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
-    bulletins: EpochWriter<'m>,
-    scratch: Option<&'m mut Scratch>,
     actions: Deque<Action<'m>, ACTIONS>,
-    /// Connections that were displaced or rejected, and must be closed.
-    closes: Deque<StreamId, 16>,
-    is_listening: bool,
-    knocks: Knocks<'m>,
-    /// The client that the platform is fencing, until the platform reports the result.
-    fencing: Option<ClientId>,
     /// [`stop`](Self::stop) was called.
     is_stopping: bool,
-    /// [`leave`](Self::leave) was called.
-    is_leaving: bool,
     events: Events,
     trace: ServerTrace<'m>,
-    /// The number of random challenges generated.
-    draws: u64,
-    /// Fault injection: makes the first attempt of a loan find no space.
-    chaos: Option<Chaos>,
     counters: Counters,
 }
 
@@ -162,11 +146,9 @@ impl<'m> Server<'m> {
             timing: config.net,
         };
         let job = RequestId { index: 0, generation: 0 };
-        let (clients, knock_lifetime) =
-            (limits.sessions.clients_max, config.quorum.knock_lifetime());
+
         Ok(Server {
             config: *config,
-            endpoint,
             voter: Voter::new(voter, config.identity, blocks).map_err(StartError::Voter)?,
             store: Store::carve(arena, &limits.cache, volume, job)?,
             sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
@@ -174,34 +156,27 @@ impl<'m> Server<'m> {
             office: Office::carve(arena, limits, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
-            bulletins: EpochWriter::carve(arena)?,
-            scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
+
             actions: Deque::new(),
-            closes: Deque::new(),
-            is_listening: false,
-            knocks: Knocks::carve(arena, clients.into(), knock_lifetime)?,
-            fencing: None,
+            net: Network::carve(arena, limits, config, endpoint)?,
             is_stopping: false,
-            is_leaving: false,
+
             events: Events::default(),
             trace: ServerTrace::default(),
-            draws: 0,
-            chaos: None,
+
             counters: Counters::default(),
         })
     }
 
     /// Enables fault injection: the server recalls unused loans even while space is free.
     pub fn inject(&mut self, chaos: Chaos) {
-        self.chaos = Some(chaos);
+        self.office.requests.inject(chaos);
     }
 
     /// Statistics since the server started.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        let blocks = self.office.merger.blocks();
-        let merging = MergeCounters { blocks, ..self.office.planner.counters() };
-        Counters { merging, ..self.counters }
+        Counters { merging: self.office.compactions.counters(), ..self.counters }
     }
 
     /// The term in which the server accepts clients, if any.

@@ -1,9 +1,43 @@
 //! The leader's clients: membership, eviction, fencing, and replay of their journals.
 
-pub(super) mod client_info;
-pub(super) mod duplicate_machine_id;
-pub(super) mod eviction_epoch;
-pub(super) mod evictions;
+mod client_info;
+mod duplicate_machine_id;
+mod eviction_epoch;
+mod evictions;
 pub(super) mod fence;
 pub(super) mod members;
-pub(super) mod replays;
+mod replays;
+
+use crate::arena::{Arena, ArenaFull};
+use crate::format::ClientId;
+use client_info::Cards;
+use eviction_epoch::EpochWriter;
+use members::Members;
+
+/// The leader's state about its clients.
+pub(super) struct Clients<'m> {
+    /// The clients with a record.
+    pub(super) members: Members<'m>,
+    info: Cards<'m>,
+    epoch_writer: EpochWriter<'m>,
+    /// The client that the platform is fencing, until the platform reports the result.
+    fencing: Option<ClientId>,
+}
+
+impl<'m> Clients<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Clients<'m>, ArenaFull> {
+        Ok(Clients {
+            members: Members::carve(arena, clients)?,
+            info: Cards::carve(arena, clients)?,
+            epoch_writer: EpochWriter::carve(arena)?,
+            fencing: None,
+        })
+    }
+
+    /// Drops the clients at the end of a term. `epoch_writer` and `fencing` are preserved, because
+    /// their operations may still be in flight.
+    pub(super) fn reset(&mut self) {
+        self.members.clear();
+        self.info.reset();
+    }
+}

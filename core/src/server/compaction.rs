@@ -34,7 +34,7 @@
 //! * A request is sent only when the space, the job id and all inputs are durable: the inputs were
 //!   durable when they were picked, and the space was allocated after that.
 
-pub(super) mod budget;
+mod budget;
 mod idle;
 pub(super) mod job;
 pub(super) mod local;
@@ -45,22 +45,74 @@ pub(super) mod space;
 
 use super::Server;
 use super::clients::members::{Member, Standing};
+use super::counters::MergeCounters;
 use super::events::ServerEvent;
+use super::limits::ServerLimits;
 use super::request::table::Work;
 use super::timers::{HELPER_BUSY, MERGE_RETRY};
+use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::ClientId;
+use crate::format::super_block::Super;
 use crate::format::wire::message::{Compact, CompactRunRecord, CompactSpaceRecord, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::{LOWERS_MAX, UPPERS_MAX};
 use crate::net::{RequestId, SessionId};
+use crate::store::trees::Trees;
 use budget::Placement;
 use heapless::Vec;
-use local::Outcome;
+use local::{Merger, Outcome};
 use outrider_hal::Instant;
-use planner::{Executor, Next};
+use planner::{Executor, Next, Planner};
 use remote::Space;
+
+/// The leader's compactions.
+pub(super) struct Compactions<'m> {
+    /// Picks compactions, and tracks the remote ones.
+    pub(super) planner: Planner<'m>,
+    /// The server's own compaction.
+    pub(super) local: Merger<'m>,
+}
+
+impl<'m> Compactions<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &ServerLimits,
+        volume: &Super,
+    ) -> Result<Compactions<'m>, ArenaFull> {
+        Ok(Compactions {
+            planner: Planner::carve(arena, limits)?,
+            local: Merger::carve(arena, limits, volume)?,
+        })
+    }
+
+    /// Abandons all compactions at the end of a term.
+    pub(super) fn reset(&mut self) {
+        self.local.reset();
+        self.planner.reset();
+    }
+
+    pub(super) fn counters(&self) -> MergeCounters {
+        MergeCounters { blocks: self.local.blocks(), ..self.planner.counters() }
+    }
+
+    /// Whether a compaction is running, or an on-demand round will start one.
+    pub(super) fn is_compacting(&self) -> bool {
+        self.planner.reclaim.effort().is_some()
+            || self.planner.is_at_work()
+            || self.is_local_running()
+    }
+
+    /// Whether transactions must wait for compaction.
+    pub(super) fn throttles_writes(&self, trees: &Trees) -> bool {
+        self.planner.is_pressed(&trees.level_runs, self.is_local_running())
+    }
+
+    fn is_local_running(&self) -> bool {
+        !self.local.inputs().is_empty()
+    }
+}
 
 impl Server<'_> {
     /// Supervises the remote compactions, and starts the picker when a compaction is due.
@@ -69,38 +121,40 @@ impl Server<'_> {
         self.free_unstarted_space(now);
         self.begin_local_retry();
         let executor = self.executor(now);
-        self.office.planner.is_manned = executor.is_some();
-        let Some(aim) = self.office.planner.due(now, &self.store, self.office.merger.inputs())
-        else {
+        self.office.compactions.planner.is_manned = executor.is_some();
+        let Some(aim) = self.office.compactions.planner.due(
+            now,
+            &self.store,
+            self.office.compactions.local.inputs(),
+        ) else {
             return;
         };
-        if self.office.planner.is_tight
-            && !self.office.course.entering.is_over
-            && !self.store.trees.freed.is_empty()
+        if self.office.compactions.planner.is_tight
+            && self.office.requests.needs_drain(&self.store.trees)
         {
             // The inputs of the last compaction, once free, are the space for the next.
-            return self.office.planner.defer(now);
+            return self.office.compactions.planner.defer(now);
         }
         if let Some(executor) = executor
-            && let Ok(index) = self.office.table.begin(Work::Compact, ClientId(0))
+            && let Ok(index) = self.office.requests.table.begin(Work::Compact, ClientId(0))
         {
             if let Executor::Client(client, _) = executor {
-                self.office.planner.last_asked = client;
+                self.office.compactions.planner.last_asked = client;
             }
-            self.office.planner.begin(index, aim, executor);
+            self.office.compactions.planner.begin(index, aim, executor);
         } else {
-            self.office.planner.put_off(now);
+            self.office.compactions.planner.put_off(now);
         }
     }
 
     /// Retries locally a compaction that a client failed. If the request table is full, the runs
     /// are picked again later.
     fn begin_local_retry(&mut self) {
-        if self.office.merger.is_resting()
-            && let Some(choice) = self.office.planner.take_doubted()
-            && let Ok(index) = self.office.table.begin(Work::Merge, ClientId(0))
+        if self.office.compactions.local.is_resting()
+            && let Some(choice) = self.office.compactions.planner.take_doubted()
+            && let Ok(index) = self.office.requests.table.begin(Work::Merge, ClientId(0))
         {
-            self.office.merger.begin(index, &choice, Placement::default());
+            self.office.compactions.local.begin(index, &choice, Placement::default());
         }
     }
 
@@ -109,7 +163,7 @@ impl Server<'_> {
     fn executor(&self, now: Instant) -> Option<Executor> {
         let willing = |member: &&Member| {
             member.standing == Standing::Mounted
-                && !self.office.planner.is_tight
+                && !self.office.compactions.planner.is_tight
                 && member.helper.is_willing(now)
                 && self
                     .sessions
@@ -122,30 +176,31 @@ impl Server<'_> {
             let place = member.helper.vacant().filter(|_| asks)?;
             Some((member.client, place))
         };
-        let is_free = self.office.planner.jobs.iter().any(|job| job.choice.is_none());
-        let members = || self.office.members.all().iter().filter(willing);
-        let last = self.office.planner.last_asked;
+        let is_free = self.office.compactions.planner.jobs.iter().any(|job| job.choice.is_none());
+        let members = || self.office.clients.members.all().iter().filter(willing);
+        let last = self.office.compactions.planner.last_asked;
         let candidates = members().filter_map(can).filter(|_| is_free);
         let next = candidates.min_by_key(|(client, _)| (*client <= last, *client));
         let by_itself = members().next().is_none()
-            || self.office.planner.is_crowded(&self.store.trees.level_runs);
-        let own = (by_itself && self.office.merger.is_resting()).then_some(Executor::Server);
+            || self.office.compactions.planner.is_crowded(&self.store.trees.level_runs);
+        let own =
+            (by_itself && self.office.compactions.local.is_resting()).then_some(Executor::Server);
         next.map(|(client, place)| Executor::Client(client, place)).or(own)
     }
 
     /// Abandons the jobs of clients that are disconnected or overdue.
     fn abandon_overdue(&mut self, now: Instant) {
-        for at in 0..self.office.planner.jobs.len() {
-            let client = self.office.planner.jobs[at].client;
+        for at in 0..self.office.compactions.planner.jobs.len() {
+            let client = self.office.compactions.planner.jobs[at].client;
             let session = self.sessions.find(client);
             let is_up = session.is_some_and(|session| self.sessions.is_up(session));
-            let job = &mut self.office.planner.jobs[at];
+            let job = &mut self.office.compactions.planner.jobs[at];
             job.down_since = if is_up { None } else { Some(job.down_since.unwrap_or(now)) };
             job.is_slow |= job.slow_at().is_some_and(|at| at <= now);
             if job.lost_at().is_some_and(|at| at <= now) {
                 job.choice = None;
-                self.office.planner.counters.lost += 1;
-                self.office.planner.look_again();
+                self.office.compactions.planner.counters.lost += 1;
+                self.office.compactions.planner.look_again();
                 let event = ServerEvent::CompactionFailed(client, ErrorCode::NotConnected);
                 self.events.push(event);
             }
@@ -154,15 +209,20 @@ impl Server<'_> {
 
     /// Begins to free the output space of jobs that clients have not started.
     fn free_unstarted_space(&mut self, now: Instant) {
-        for at in 0..self.office.members.all().len() {
-            let Member { client, standing, helper, .. } = self.office.members.all()[at];
+        for at in 0..self.office.clients.members.all().len() {
+            let Member { client, standing, helper, .. } = self.office.clients.members.all()[at];
             let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
             if standing == Standing::Mounted
                 && let Some(place) = helper.spaces.iter().position(due)
-                && self.office.table.begin(Work::GiveBack { place: place as u8 }, client).is_ok()
+                && self
+                    .office
+                    .requests
+                    .table
+                    .begin(Work::GiveBack { place: place as u8 }, client)
+                    .is_ok()
             {
                 // Retried if it fails.
-                self.office.members.all_mut()[at].helper.spaces[place] =
+                self.office.clients.members.all_mut()[at].helper.spaces[place] =
                     Space::Back(now.plus(MERGE_RETRY));
             }
         }
@@ -170,26 +230,27 @@ impl Server<'_> {
 
     /// The time of the next compaction timeout.
     pub(super) fn compaction_timeout(&self) -> Option<Instant> {
-        let spaces = self.office.members.all().iter().flat_map(|member| member.helper.spaces);
+        let spaces =
+            self.office.clients.members.all().iter().flat_map(|member| member.helper.spaces);
         let back = spaces.filter_map(|space| match space {
             Space::Back(from) => Some(from),
             Space::Free | Space::Asked(..) | Space::Out(_) => None,
         });
-        back.chain(self.office.planner.poll_timeout()).min()
+        back.chain(self.office.compactions.planner.poll_timeout()).min()
     }
 
     /// Called when a step of the local compaction is durable.
     pub(super) fn on_merged(&mut self, now: Instant, index: usize) {
-        let error = match self.office.merger.on_durable() {
-            Outcome::GoesOn => return self.office.table.ready(index),
-            Outcome::Made => return self.office.planner.on_own(now, None),
+        let error = match self.office.compactions.local.on_durable() {
+            Outcome::GoesOn => return self.office.requests.table.ready(index),
+            Outcome::Made => return self.office.compactions.planner.on_own(now, None),
             Outcome::GivenUp(error) => error,
         };
-        if let Some(run) = self.office.merger.unread(error) {
-            self.office.planner.on_unread(run);
+        if let Some(run) = self.office.compactions.local.unread(error) {
+            self.office.compactions.planner.on_unread(run);
             self.events.push(ServerEvent::Unread(run, error));
         }
-        self.office.planner.on_own(now, Some(error));
+        self.office.compactions.planner.on_own(now, Some(error));
         if error == Error::NoSpace {
             self.give_up_readers(now);
         }
@@ -197,12 +258,12 @@ impl Server<'_> {
 
     /// Called when the planner has finished. Starts the compaction that it picked, if any.
     pub(super) fn on_planned(&mut self, now: Instant) {
-        match self.office.planner.on_durable(now) {
+        match self.office.compactions.planner.on_durable(now) {
             Next::Nothing => {}
             Next::Begin => {
-                if let Ok(index) = self.office.table.begin(Work::Merge, ClientId(0)) {
-                    let planner = &self.office.planner;
-                    self.office.merger.begin(index, planner.choice(), planner.placement);
+                if let Ok(index) = self.office.requests.table.begin(Work::Merge, ClientId(0)) {
+                    let planner = &self.office.compactions.planner;
+                    self.office.compactions.local.begin(index, planner.choice(), planner.placement);
                 }
             }
             Next::Ask(client, place) => self.request_remote(now, client, place),
@@ -212,31 +273,32 @@ impl Server<'_> {
     fn request_remote(&mut self, now: Instant, client: ClientId, place: u8) {
         let session = self.sessions.find(client);
         let name = session.and_then(|session| self.send_choice(session));
-        let id = self.office.planner.id;
-        let Some(member) = self.office.members.find(client) else { return };
+        let id = self.office.compactions.planner.id;
+        let Some(member) = self.office.clients.members.find(client) else { return };
         let space = &mut member.helper.spaces[usize::from(place)];
-        let free = self.office.planner.jobs.iter().position(|job| job.choice.is_none());
+        let free = self.office.compactions.planner.jobs.iter().position(|job| job.choice.is_none());
         let (Some(name), Some(free)) = (name, free) else {
             // The request was not sent.
             *space = Space::Back(now);
             return;
         };
         *space = Space::Asked(id, Some(name));
-        self.office.planner.counters.asked += 1;
-        let choice = self.office.planner.choice().clone();
-        let grants = core::mem::take(&mut self.office.planner.taken.grants);
-        let job = &mut self.office.planner.jobs[free];
+        self.office.compactions.planner.counters.asked += 1;
+        let choice = self.office.compactions.planner.choice().clone();
+        let grants = core::mem::take(&mut self.office.compactions.planner.taken.grants);
+        let job = &mut self.office.compactions.planner.jobs[free];
         (job.client, job.id, job.choice, job.grants) = (client, id, Some(choice), grants);
         (job.asked_at, job.down_since) = (now, None);
         (job.is_slow, job.is_doubted) = (false, false);
     }
 
     fn send_choice(&mut self, session: SessionId) -> Option<RequestId> {
-        let (choice, id) = (self.office.planner.choice(), self.office.planner.id);
+        let (choice, id) =
+            (self.office.compactions.planner.choice(), self.office.compactions.planner.id);
         let record = |run: &Run| CompactRunRecord::new(run.order, &run.entry);
         let uppers: Vec<_, UPPERS_MAX> = choice.uppers.iter().map(record).collect();
         let lowers: Vec<_, LOWERS_MAX> = choice.lowers.iter().map(record).collect();
-        let grants = self.office.planner.taken.grants.iter();
+        let grants = self.office.compactions.planner.taken.grants.iter();
         let spaces: Vec<_, CHANGE_MAX> =
             grants.map(|(run, extent)| CompactSpaceRecord::new(*run, *extent)).collect();
         let fixed = Compact::fixed(id, choice.target, choice.drop_tombstones, choice.tail_after);
@@ -252,7 +314,7 @@ impl Server<'_> {
         name: RequestId,
         error: Option<ErrorCode>,
     ) {
-        let Some(member) = self.office.members.find(client) else { return };
+        let Some(member) = self.office.clients.members.find(client) else { return };
         let helper = &mut member.helper;
         for space in &mut helper.spaces {
             let Space::Asked(id, Some(of)) = *space else { continue };
@@ -265,10 +327,10 @@ impl Server<'_> {
             };
             *space = Space::Back(now);
             helper.ask_after = now.plus(HELPER_BUSY);
-            self.office.planner.counters.refused += 1;
-            if let Some(job) = self.office.planner.find(id) {
-                self.office.planner.jobs[job].choice = None;
-                self.office.planner.look_again();
+            self.office.compactions.planner.counters.refused += 1;
+            if let Some(job) = self.office.compactions.planner.find(id) {
+                self.office.compactions.planner.jobs[job].choice = None;
+                self.office.compactions.planner.look_again();
             }
         }
     }
@@ -277,8 +339,8 @@ impl Server<'_> {
     /// client gets no more requests, and its inputs become available to others. The caller releases
     /// its output space. Returns the number of compactions that it may have been running.
     pub(super) fn forget_compactions(&mut self, client: ClientId) -> u64 {
-        self.office.planner.forget(client);
-        let Some(member) = self.office.members.find(client) else { return 0 };
+        self.office.compactions.planner.forget(client);
+        let Some(member) = self.office.clients.members.find(client) else { return 0 };
         let helper = core::mem::take(&mut member.helper);
         helper.spaces.iter().filter(|space| space.out().is_some()).count() as u64
     }

@@ -19,7 +19,7 @@ impl Server<'_> {
     /// The next deadline of this timer, if its expiry has an effect.
     fn fires_at(&self, timer: Timer) -> Option<Instant> {
         let set = self.timers.set_to(timer);
-        let members = || self.office.members.all().iter();
+        let members = || self.office.clients.members.all().iter();
         match timer {
             Timer::Gather | Timer::Tidy => set.filter(|_| self.store.open_commit().is_some()),
             Timer::Quarantine | Timer::QuarantineRetry | Timer::Listen => set,
@@ -34,9 +34,9 @@ impl Server<'_> {
                 let waiting = members().filter(|member| member.is_out());
                 waiting.map(|member| member.retry_at).filter(|at| *at > Instant(0)).min()
             }
-            Timer::Fence => self.fence_at(),
-            Timer::Pin => self.office.readers.timeout(),
-            Timer::Recall => self.recalls_until(),
+            Timer::Fence => self.serving().and_then(|_| self.office.clients.next_fence_at()),
+            Timer::Pin => self.office.admin.pin_deadline(),
+            Timer::Recall => self.office.requests.recalls_until(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! * [`table`]: the requests in progress.
 //! * [`execute`]: runs requests, commits them and answers them.
+//! * [`claims`]: the claim checks that confirm commits.
 //! * [`throttle`]: back-pressure.
 //! * [`jobs`]: background jobs.
 //! * [`greeting`]: creates the record of a new client.
@@ -31,24 +32,27 @@
 //!   proof that the request was never executed.
 //! * A request is validated against the trees, never the other way round.
 
-pub(super) mod compaction;
+mod claims;
+mod compaction;
 pub(super) mod eviction;
-pub(super) mod execute;
-pub(super) mod farewell;
+mod execute;
+mod farewell;
 pub(super) mod freed;
 pub(super) mod greeting;
-pub(super) mod jobs;
+mod jobs;
 pub(super) mod load;
 pub(super) mod loan;
 mod placement;
-pub(super) mod recall_space;
+mod recall_space;
 pub(super) mod replay;
 pub(super) mod table;
-pub(super) mod throttle;
+mod throttle;
 pub(super) mod transaction;
 mod verify_runs;
 
-use crate::block::{Cache, Pins};
+use super::limits::ServerLimits;
+use crate::arena::{Arena, ArenaFull};
+use crate::block::{Cache, Chaos, Pins};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::btree::VALUE_BYTES_MAX;
 use crate::format::extent::Extent;
@@ -65,11 +69,64 @@ use crate::store::edits::Edits;
 use crate::store::loans::Loans;
 use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
+use claims::Claims;
+use freed::Entering;
 use heapless::Vec;
+use table::{Slot, Table};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The pools that can be lent, in the order of the sets in [`Scratch`].
 const POOLS: [Pool; 4] = [Pool::Data, Pool::Runs, Pool::Inodes, Pool::RunIds];
+
+/// The leader's requests in progress, and the state that their execution shares.
+pub(super) struct Requests<'m> {
+    pub(super) table: Table<'m>,
+    /// The progress of draining the freed lists.
+    pub(super) drain: Entering,
+    /// The last commit in which blocks were freed. The next commit drains them into the free trees.
+    last_freeing_commit: CommitNo,
+    claims: Claims,
+    scratch: Option<&'m mut Scratch>,
+    /// Fault injection: makes the first attempt of a loan find no space.
+    chaos: Option<Chaos>,
+}
+
+impl<'m> Requests<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &ServerLimits,
+    ) -> Result<Requests<'m>, ArenaFull> {
+        Ok(Requests {
+            table: Table::carve(arena, limits)?,
+            drain: Entering::NEW,
+            last_freeing_commit: CommitNo(0),
+            claims: Claims::default(),
+            scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
+            chaos: None,
+        })
+    }
+
+    /// Drops all requests at the end of a term.
+    pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
+        self.table.clear(cache);
+        self.claims.reset();
+        (self.drain, self.last_freeing_commit) = (Entering::NEW, CommitNo(0));
+    }
+
+    pub(super) fn inject(&mut self, chaos: Chaos) {
+        self.chaos = Some(chaos);
+    }
+
+    /// The request at `index`, and the scratch memory for its handler.
+    pub(super) fn slot_and_scratch(&mut self, index: usize) -> (&mut Slot<'m>, &mut Scratch) {
+        (&mut self.table.slots[index], self.scratch.as_deref_mut().expect("carved"))
+    }
+
+    /// Whether the open commit has freed extents left to drain.
+    pub(super) fn needs_drain(&self, trees: &Trees) -> bool {
+        !self.drain.is_over && !trees.freed.is_empty()
+    }
+}
 
 /// The result of one successful attempt of a handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

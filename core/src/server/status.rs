@@ -1,4 +1,41 @@
-//! What the leader provides to admin connections: status reports and pinned roots.
+//! Services for admin connections: status reports and pinned roots.
 
 pub(super) mod readers;
-pub(super) mod reports;
+mod reports;
+
+use super::limits::ServerLimits;
+use crate::arena::{Arena, ArenaFull};
+use outrider_hal::Instant;
+use readers::Readers;
+
+/// The leader's state for admin connections.
+pub(super) struct AdminState<'m> {
+    readers: Readers<'m>,
+    /// When the leader began to serve.
+    serving_since: Instant,
+}
+
+impl<'m> AdminState<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        limits: &ServerLimits,
+    ) -> Result<AdminState<'m>, ArenaFull> {
+        Ok(AdminState { readers: Readers::carve(arena, limits)?, serving_since: Instant(0) })
+    }
+
+    /// Drops all readers at the end of a term.
+    pub(super) fn reset(&mut self) {
+        self.readers.reset();
+        self.serving_since = Instant(0);
+    }
+
+    /// Called when the leader begins to serve.
+    pub(super) fn on_serving(&mut self, now: Instant) {
+        self.serving_since = now;
+    }
+
+    /// When the next pin expires.
+    pub(super) fn pin_deadline(&self) -> Option<Instant> {
+        self.readers.timeout()
+    }
+}

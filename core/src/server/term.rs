@@ -8,71 +8,38 @@
 //!   after all I/O has completed and is flushed.
 //! * No request is answered while a term ends, because the next leader may not see its result.
 
-use super::clients::client_info::Cards;
-use super::clients::members::Members;
-use super::compaction::local::Merger;
-use super::compaction::planner::Planner;
-use super::config::{ServerConfig, StartError};
+use super::clients::Clients;
+use super::compaction::Compactions;
+use super::config::ServerConfig;
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
-use super::locks::cluster_locks::ClusterLocks;
-use super::locks::orphans::Orphans;
-use super::request::freed::Entering;
-use super::request::table::{Stage, Table};
-use super::status::readers::Readers;
+use super::locks::LockServices;
+use super::request::Requests;
+use super::status::AdminState;
 use super::timers::Timer;
 use super::transfers::RETRIES_MAX;
 use super::{Phase, Server};
-use crate::arena::Arena;
+use crate::arena::{Arena, ArenaFull};
 use crate::block::Cache;
-use crate::file_locks::server::FileLockServer;
 use crate::format::quorum::Slot;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq, Term};
-use crate::net::ServerSessionsLimits;
 use crate::quorum::Notice;
 use crate::store::fenced::Gone;
 use outrider_hal::Instant;
 
-/// The in-memory state of a leader.
+/// The in-memory state of a leader: one field for each group of modules, and the shared progress.
 pub(super) struct Office<'m> {
-    /// Requests in progress.
-    pub(super) table: Table<'m>,
-    /// Clients with a record.
-    pub(super) members: Members<'m>,
-    pub(super) locks: ClusterLocks<'m>,
-    pub(super) file_locks: FileLockServer<'m>,
-    pub(super) orphans: Orphans<'m>,
-    pub(super) readers: Readers<'m>,
-    /// Client information for reports.
-    pub(super) cards: Cards<'m>,
-    pub(super) planner: Planner<'m>,
-    pub(super) merger: Merger<'m>,
-    pub(super) claims: Claims,
-    /// The progress of the term.
+    pub(super) requests: Requests<'m>,
+    pub(super) clients: Clients<'m>,
+    pub(super) locks: LockServices<'m>,
+    pub(super) admin: AdminState<'m>,
+    pub(super) compactions: Compactions<'m>,
     pub(super) course: Course,
 }
 
-/// The state of the claim checks, which are numbered from 1 since the server started.
-#[derive(Debug, Default)]
-pub(super) struct Claims {
-    /// The last check that began.
-    pub(super) begun: u64,
-    /// The last check that found no later leader.
-    pub(super) clear: u64,
-    /// A durable commit that is not yet confirmed, and the check that it waits for.
-    pub(super) commit: Option<(CommitNo, u64)>,
-}
-
-impl Claims {
-    /// Drops the waiting commit at the end of a term.
-    pub(super) fn reset(&mut self) {
-        *self = Claims { begun: self.begun, clear: self.begun, commit: None };
-    }
-}
-
 /// The progress of a term. Each term begins with the default.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Course {
     /// The last commit that was confirmed.
     pub(super) confirmed: CommitNo,
@@ -83,29 +50,8 @@ pub(super) struct Course {
     pub(super) stable_closed: Seq,
     /// The same, as of the confirmed commit.
     pub(super) stable: Seq,
-    /// The progress of draining the freed lists.
-    pub(super) entering: Entering,
-    /// The last commit in which blocks were freed. The next commit drains them into the free trees.
-    pub(super) returned: CommitNo,
-    /// When the leader began to serve.
-    pub(super) serving_since: Instant,
     /// Since when clients have been able to reach the leader.
     pub(super) listening_since: Option<Instant>,
-}
-
-impl Default for Course {
-    fn default() -> Course {
-        Course {
-            confirmed: CommitNo(0),
-            root: ManifestRoot::default(),
-            stable_closed: Seq(0),
-            stable: Seq(0),
-            entering: Entering::NEW,
-            returned: CommitNo(0),
-            serving_since: Instant(0),
-            listening_since: None,
-        }
-    }
 }
 
 impl<'m> Office<'m> {
@@ -113,48 +59,25 @@ impl<'m> Office<'m> {
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
         config: &ServerConfig,
-    ) -> Result<Office<'m>, StartError> {
-        let ServerSessionsLimits { clients_max, session, .. } = limits.sessions;
+    ) -> Result<Office<'m>, ArenaFull> {
         Ok(Office {
-            table: Table::carve(arena, limits)?,
-            members: Members::carve(arena, clients_max.into())?,
-            locks: ClusterLocks::carve(arena, &limits.locks, clients_max, session.answers_max)?,
-            file_locks: FileLockServer::carve(arena, &limits.file_locks)?,
-            orphans: Orphans::carve(arena, clients_max.into())?,
-            readers: Readers::carve(arena, limits)?,
-            cards: Cards::carve(arena, clients_max.into())?,
-            planner: Planner::carve(arena, limits)?,
-            merger: Merger::carve(arena, limits, &config.volume)?,
-            claims: Claims::default(),
+            requests: Requests::carve(arena, limits)?,
+            clients: Clients::carve(arena, limits.sessions.clients_max.into())?,
+            locks: LockServices::carve(arena, limits)?,
+            admin: AdminState::carve(arena, limits)?,
+            compactions: Compactions::carve(arena, limits, &config.volume)?,
             course: Course::default(),
         })
     }
 
-    /// Resets all state at the end of a term.
+    /// Resets all per-term state.
     fn reset(&mut self, cache: &mut Cache<'_>) {
-        let Office {
-            table,
-            members,
-            locks,
-            file_locks,
-            orphans,
-            readers,
-            cards,
-            planner,
-            merger,
-            claims,
-            course,
-        } = self;
-        table.clear(cache);
-        merger.reset();
-        planner.reset();
-        members.clear();
+        let Office { requests, clients, locks, admin, compactions, course } = self;
+        requests.reset(cache);
+        compactions.reset();
+        clients.reset();
         locks.reset();
-        file_locks.reset();
-        orphans.reset();
-        readers.reset();
-        cards.reset();
-        claims.reset();
+        admin.reset();
         *course = Course::default();
     }
 }
@@ -192,7 +115,7 @@ impl<'m> Server<'m> {
                     self.end_term();
                 }
                 Notice::Listening(term) => {
-                    let at = self.config.listen.unwrap_or(self.endpoint);
+                    let at = self.net.listen_address();
                     self.events.push(ServerEvent::Listening(term, at));
                 }
                 Notice::Resigned(term) => self.events.push(ServerEvent::Resigned(term)),
@@ -222,19 +145,21 @@ impl<'m> Server<'m> {
     pub(super) fn serve(&mut self, now: Instant) {
         let Phase::Reading(term) = self.phase else { return };
         self.phase = Phase::Serving(term);
-        let stable = self.office.members.stable(self.store.trees.next_seq);
+        let stable = self.office.clients.members.stable(self.store.trees.next_seq);
         let course = &mut self.office.course;
         (course.stable_closed, course.stable) = (stable, stable);
-        (course.serving_since, course.listening_since) = (now, self.is_listening.then_some(now));
-        for at in 0..self.office.members.all().len() {
-            self.on_booted(now, self.office.members.all()[at].client);
+        self.office.course.listening_since = self.is_listening().then_some(now);
+        self.office.admin.on_serving(now);
+        let clients = &mut self.office.clients;
+        for at in 0..clients.members.all().len() {
+            clients.on_booted(now, clients.members.all()[at].client);
         }
         self.timers.set_at(Timer::Quarantine, now);
         self.counters.terms_served += 1;
         self.sessions.begin(term);
         self.start_locks(now);
         self.start_file_locks();
-        self.voter.accepting(self.endpoint);
+        self.voter.accepting(self.net.endpoint());
         self.events.push(ServerEvent::Serving(term));
     }
 
@@ -243,11 +168,11 @@ impl<'m> Server<'m> {
         if !self.is_in_office() {
             return;
         }
-        if let Some(term) = self.serving().filter(|_| self.office.members.all().is_empty()) {
+        if let Some(term) = self.serving().filter(|_| self.office.clients.members.all().is_empty())
+        {
             self.voter.vacated(term);
         }
-        let slots = self.office.table.slots.iter();
-        self.counters.dropped += slots.filter(|slot| slot.stage != Stage::Free).count() as u64;
+        self.counters.dropped += self.office.requests.table.active().count() as u64;
         self.office.reset(&mut self.store.cache);
         self.sessions.begin(Term::NONE);
         self.timers.end_term();

@@ -58,8 +58,8 @@ impl<'m> Traced<'m> for Server<'m> {
         trace.tracer.set_filter(now, filter);
         (trace.role, trace.phase, trace.slots) = Default::default();
         self.trace_election(now);
-        for index in 0..self.office.table.slots.len() {
-            let stage = match self.office.table.slots[index].stage {
+        for index in 0..self.office.requests.table.slots.len() {
+            let stage = match self.office.requests.table.slots[index].stage {
                 Stage::Free => continue,
                 Stage::Ready => "ready",
                 Stage::Parked => "waiting",
@@ -155,7 +155,7 @@ impl Server<'_> {
         if !self.trace.tracer.is_enabled() {
             return;
         }
-        let slot = &self.office.table.slots[index];
+        let slot = &self.office.requests.table.slots[index];
         let (client, work) = (slot.client, work_name(&slot.work));
         // Only a client's request has a number. The field is stale for the server's own work.
         let number = if slot.asked.is_some() { slot.number } else { 0 };

@@ -61,7 +61,7 @@ impl<'m> Server<'m> {
         if let Some((stream, _)) = self.sessions.poll_close() {
             return Some(Action::Close(stream));
         }
-        if let Some(stream) = self.closes.pop_front() {
+        if let Some(stream) = self.net.poll_close() {
             return Some(Action::Close(stream));
         }
         if !self.is_in_office() || !self.voter.may_act(now) {
@@ -72,7 +72,8 @@ impl<'m> Server<'m> {
         }
         let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
         let request = request.or_else(|| self.store.poll_request());
-        let request = request.or_else(|| self.office.merger.poll_request(TAG_COMPACTION))?;
+        let request =
+            request.or_else(|| self.office.compactions.local.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
         self.transfers.has_written |= matches!(request.op, BlockOp::Write(..));
         Some(Action::Block(request))
@@ -105,7 +106,7 @@ impl<'m> Server<'m> {
     fn on_transferred(&mut self, done: Completion<'m>) {
         self.transfers.in_flight -= 1;
         match done.tag >= TAG_COMPACTION {
-            true => self.office.merger.handle_completion(TAG_COMPACTION, done),
+            true => self.office.compactions.local.handle_completion(TAG_COMPACTION, done),
             false => self.store.handle_completion(done),
         }
     }

@@ -7,6 +7,7 @@
 //! * The table has an entry for each client with a record. The entry of a departed client is reused
 //!   when needed.
 
+use super::Clients;
 use super::members::Members;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
@@ -25,31 +26,22 @@ struct Entry {
 }
 
 /// The client information received in this term.
-pub(in crate::server) struct Cards<'m>(&'m mut [Entry]);
+pub(super) struct Cards<'m>(&'m mut [Entry]);
 
 impl<'m> Cards<'m> {
-    pub(in crate::server) fn carve(
-        arena: &mut Arena<'m>,
-        clients: u32,
-    ) -> Result<Cards<'m>, ArenaFull> {
+    pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Cards<'m>, ArenaFull> {
         let none = Entry { card: Card::new_zeroed(), received_at: Instant(0) };
         Ok(Cards(arena.slice(clients, |_| none)?))
     }
 
     /// Clears the table at the end of a term.
-    pub(in crate::server) fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.0.iter_mut().for_each(|entry| entry.card.client = 0.into());
     }
 
     /// Stores a client's information. Replaces its previous entry, or else that of a departed
     /// client.
-    pub(in crate::server) fn keep(
-        &mut self,
-        now: Instant,
-        client: ClientId,
-        card: &Card,
-        members: &Members<'_>,
-    ) {
+    fn keep(&mut self, now: Instant, client: ClientId, card: &Card, members: &Members<'_>) {
         let is_in_use = |entry: &Entry| {
             members.all().iter().any(|member| member.client.0 == entry.card.client.get())
         };
@@ -68,6 +60,13 @@ impl<'m> Cards<'m> {
     }
 }
 
+impl Clients<'_> {
+    /// Stores the information that a client has sent.
+    pub(in crate::server) fn set_info(&mut self, now: Instant, client: ClientId, info: &Card) {
+        self.info.keep(now, client, info, &self.members);
+    }
+}
+
 impl Server<'_> {
     /// Answers with the information of the clients whose id is at least `from`.
     pub(in crate::server) fn report_cards(
@@ -82,8 +81,8 @@ impl Server<'_> {
             // The leader's own entry, which carries its version.
             list.extend([Card::new(b"", b"", 0)]);
         }
-        while let Some(member) = self.next_member(from) {
-            if let Some(card) = self.office.cards.find(now, member.client)
+        while let Some(member) = self.office.clients.members.first_from(from) {
+            if let Some(card) = self.office.clients.info.find(now, member.client)
                 && list.push(card).is_err()
             {
                 break;

@@ -7,6 +7,7 @@
 //!   hosts. The leader clears the machine in the earlier client's record, so that neither it nor a
 //!   later leader takes a reboot as fence confirmation for that client.
 
+use super::Clients;
 use super::members::{Member, Standing};
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
@@ -15,20 +16,22 @@ use crate::server::events::ServerEvent;
 use crate::server::timers::Timer;
 use outrider_hal::Instant;
 
-impl Server<'_> {
+impl Clients<'_> {
     /// Called when `client` has a record. Sets `rebooted_at` for the clients from other boots of
     /// its machine, which should now be dead.
     pub(in crate::server) fn on_booted(&mut self, now: Instant, client: ClientId) {
-        let Some(later) = self.office.members.find(client).map(|later| *later) else { return };
-        for member in self.office.members.all_mut() {
+        let Some(later) = self.members.find(client).map(|later| *later) else { return };
+        for member in self.members.all_mut() {
             if later.proves_gone(member) {
                 member.rebooted_at = Some(now);
             }
         }
     }
+}
 
+impl Server<'_> {
     /// Whether a client still responds although its machine has apparently rebooted.
-    pub(in crate::server) fn has_namesake(&self, member: &Member) -> bool {
+    pub(super) fn has_namesake(&self, member: &Member) -> bool {
         let Some(rebooted_at) = member.rebooted_at else { return false };
         let session = self.sessions.find(member.client);
         let heard = session.and_then(|session| self.sessions.heard(session));
@@ -40,10 +43,10 @@ impl Server<'_> {
 
     /// Called when the clearing of a client's machine-id is durable.
     pub(in crate::server) fn on_unnamed(&mut self, client: ClientId) {
-        let Some(member) = self.office.members.find(client) else { return };
+        let Some(member) = self.office.clients.members.find(client) else { return };
         let machine = core::mem::take(&mut member.machine);
         member.rebooted_at = None;
-        let mut others = self.office.members.all().iter();
+        let mut others = self.office.clients.members.all().iter();
         let other = others.rfind(|other| other.machine.has_rebooted(&machine));
         if let Some(other) = other {
             self.events.push(ServerEvent::Namesakes(client, other.client));

@@ -23,7 +23,7 @@ use outrider_hal::{BlockOp, Completion, Instant};
 use zerocopy::FromBytes;
 
 /// The writer of the eviction epoch block.
-pub(in crate::server) struct EpochWriter<'m> {
+pub(super) struct EpochWriter<'m> {
     /// The buffer; `None` while a write is in flight.
     block: Option<&'m mut Block>,
     /// The number of writes submitted. The last one was for `client`.
@@ -32,14 +32,14 @@ pub(in crate::server) struct EpochWriter<'m> {
 }
 
 impl<'m> EpochWriter<'m> {
-    pub(in crate::server) fn carve(arena: &mut Arena<'m>) -> Result<EpochWriter<'m>, ArenaFull> {
+    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<EpochWriter<'m>, ArenaFull> {
         Ok(EpochWriter { block: arena.one(Block::ZERO)?, count: 0, client: ClientId(0) })
     }
 }
 
 impl Member {
     /// Whether the client's eviction waits for a write of the eviction epoch block.
-    pub(in crate::server) fn awaits_bulletin(&self) -> bool {
+    pub(super) fn awaits_bulletin(&self) -> bool {
         let awaits = self.standing == Standing::Evicting && self.has_journal && !self.is_announced;
         awaits && !is_active(Mutant::ReplayWithoutBulletin)
     }
@@ -49,26 +49,26 @@ impl<'m> Server<'m> {
     /// Returns the next write of the eviction epoch block, if an eviction needs one.
     pub(in crate::server) fn poll_bulletin(&mut self, now: Instant) -> Option<BlockOp<'m>> {
         let term = self.serving()?;
-        let mut members = self.office.members.all_mut().iter_mut();
+        let mut members = self.office.clients.members.all_mut().iter_mut();
         let member = members.find(|member| member.awaits_bulletin() && member.retry_at <= now)?;
         member.retry_at = Instant(0);
-        let bulletins = &mut self.bulletins;
-        let block = bulletins.block.take()?;
-        (bulletins.count, bulletins.client) = (bulletins.count + 1, member.client);
+        let writer = &mut self.office.clients.epoch_writer;
+        let block = writer.block.take()?;
+        (writer.count, writer.client) = (writer.count + 1, member.client);
         let (epoch, _) = Bulletin::mut_from_prefix(&mut block.0).expect("fits in a block");
         (epoch.term, epoch.client) = (term.into(), member.client.into());
-        seal(block, &self.config.volume.volume(), Magic::Bulletin, BULLETIN_BLKNO, bulletins.count);
+        seal(block, &self.config.volume.volume(), Magic::Bulletin, BULLETIN_BLKNO, writer.count);
         Some(BlockOp::Write(BULLETIN_BLKNO, block))
     }
 
     /// Handles the completion of that write. No other term can have begun meanwhile.
     pub(in crate::server) fn on_bulletin(&mut self, now: Instant, done: Completion<'m>) {
         let BlockOp::Write(_, block) = done.op else { unreachable!("the block is only written") };
-        self.bulletins.block = Some(block);
-        let client = self.bulletins.client;
+        self.office.clients.epoch_writer.block = Some(block);
+        let client = self.office.clients.epoch_writer.client;
         if done.result.is_err() {
             self.on_eviction_failed(now, client);
-        } else if let Some(member) = self.office.members.find(client) {
+        } else if let Some(member) = self.office.clients.members.find(client) {
             member.is_announced = true;
         }
     }

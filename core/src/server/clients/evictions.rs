@@ -27,6 +27,7 @@
 //! * A reboot never removes a client that still responds or is not yet evicted. If two hosts [share
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
+use super::Clients;
 use super::members::{Member, Standing};
 use crate::format::ClientId;
 use crate::format::wire::message::{Outcome, ServerAnswer};
@@ -34,7 +35,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::events::ServerEvent;
 use crate::server::request::eviction::{EvictState, Note};
-use crate::server::request::table::{Stage, Work};
+use crate::server::request::table::Work;
 use crate::server::timers::Timer;
 use outrider_hal::Instant;
 
@@ -46,14 +47,14 @@ impl Server<'_> {
             // Drops the refusals that were queued for it.
             self.send_refusals();
         }
-        if let Some(member) = self.office.members.find(client)
+        if let Some(member) = self.office.clients.members.find(client)
             && member.standing == Standing::Mounted
         {
             member.standing = Standing::Evicting;
             self.counters.evictions += 1;
         }
         let dropped = self.forget_compactions(client);
-        self.office.planner.on_evicted(dropped);
+        self.office.compactions.planner.on_evicted(dropped);
     }
 
     /// The time at which the client is evicted, unless a message from it arrives first.
@@ -73,19 +74,19 @@ impl Server<'_> {
     /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
     /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
-        for at in 0..self.office.members.all().len() {
-            let member = self.office.members.all()[at];
+        for at in 0..self.office.clients.members.all().len() {
+            let member = self.office.clients.members.all()[at];
             let lost = self.lost_at(&member).is_some_and(|lost| lost <= now);
             if member.standing == Standing::Mounted && lost {
                 self.begin_eviction(member.client);
             }
             if member.ghost_until.is_some_and(|until| until <= now) {
-                self.office.locks.server.release_ghost(member.client);
-                self.office.members.all_mut()[at].ghost_until = None;
+                self.office.locks.release_retained(member.client);
+                self.office.clients.members.all_mut()[at].ghost_until = None;
             }
-            let member = self.office.members.all()[at];
+            let member = self.office.clients.members.all()[at];
             let is_fenced = || {
-                let mut later = self.office.members.all().iter();
+                let mut later = self.office.clients.members.all().iter();
                 member.is_gone || later.any(|later| later.proves_gone(&member))
             };
             let work = match member.standing {
@@ -100,14 +101,13 @@ impl Server<'_> {
                     continue;
                 }
             };
-            let mut slots = self.office.table.slots.iter().filter(|slot| slot.stage != Stage::Free);
-            let busy = slots.any(|slot| slot.client == member.client);
+            let busy = self.office.requests.table.active().any(|slot| slot.client == member.client);
             if !busy && member.retry_at <= now {
-                self.office.members.all_mut()[at].retry_at = Instant(0);
+                self.office.clients.members.all_mut()[at].retry_at = Instant(0);
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
-                if self.office.table.begin(work, member.client).is_ok() && leaves {
-                    self.office.members.all_mut()[at].standing = Standing::Leaving;
+                if self.office.requests.table.begin(work, member.client).is_ok() && leaves {
+                    self.office.clients.members.all_mut()[at].standing = Standing::Leaving;
                 }
             }
         }
@@ -116,7 +116,7 @@ impl Server<'_> {
     /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
     /// or disconnected.
     pub(in crate::server) fn is_place_coming(&self) -> bool {
-        self.office.members.all().iter().any(|member| match member.standing {
+        self.office.clients.members.all().iter().any(|member| match member.standing {
             Standing::Leaving | Standing::Evicting | Standing::Evicted => true,
             Standing::Greeting => false,
             Standing::Mounted => {
@@ -129,30 +129,22 @@ impl Server<'_> {
     /// Called when an eviction is durable. Releases the client's locks, except those under which it
     /// may still write. `blocks` is the amount of its quarantined space.
     pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
-        self.office.locks.server.evict(client);
-        self.free_file_locks(client);
+        self.office.locks.on_evicted(client);
         self.events.push(ServerEvent::Evicted(client));
         let until = self.timers.after(now, Timer::Ghost);
-        if let Some(member) = self.office.members.find(client) {
+        if let Some(member) = self.office.clients.members.find(client) {
             (member.standing, member.evicted) = (Standing::Evicted, true);
-            member.quarantined = blocks;
+            (member.quarantined, member.owes_file_locks) = (blocks, false);
             if !member.is_ghost_over {
                 member.ghost_until = member.ghost_until.or(Some(until));
             }
         }
     }
 
-    /// Called when the expiry of an evicted client's retained locks is durable.
-    pub(in crate::server) fn on_ghost_over(&mut self, client: ClientId) {
-        if let Some(member) = self.office.members.find(client) {
-            member.is_ghost_over = true;
-        }
-    }
-
     /// Schedules the retry of a failed eviction or farewell.
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
         let retry_at = self.timers.after(now, Timer::Eviction);
-        if let Some(member) = self.office.members.find(client) {
+        if let Some(member) = self.office.clients.members.find(client) {
             if member.standing == Standing::Leaving {
                 let evicted = member.evicted;
                 member.standing = if evicted { Standing::Evicted } else { Standing::Mounted };
@@ -163,14 +155,21 @@ impl Server<'_> {
 
     /// Called when a farewell is durable. Removes all state of the client.
     pub(in crate::server) fn on_left(&mut self, client: ClientId) {
-        let waiter = self.office.members.remove(client).and_then(|member| member.word);
-        self.office.locks.server.release_ghost(client);
-        self.office.locks.server.farewell(client);
-        self.free_file_locks(client);
+        let waiter = self.office.clients.members.remove(client).and_then(|member| member.word);
+        self.office.locks.on_left(client);
         self.events.push(ServerEvent::Left(client));
         if let Some((session, ticket)) = waiter {
             // The operator may have disconnected.
             let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Fence));
+        }
+    }
+}
+
+impl Clients<'_> {
+    /// Called when the expiry of an evicted client's retained locks is durable.
+    pub(in crate::server) fn on_ghost_over(&mut self, client: ClientId) {
+        if let Some(member) = self.members.find(client) {
+            member.is_ghost_over = true;
         }
     }
 }

@@ -24,6 +24,7 @@
 //!   differs from the record's, even if the id matches. A watchdog repeats its request if the
 //!   client was still connected or no answer came. The request is idempotent.
 
+use super::Clients;
 use super::members::{Member, Standing};
 use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
@@ -50,35 +51,46 @@ pub struct Fence {
     pub failures: u16,
 }
 
+impl Clients<'_> {
+    /// The time of the next fence retry. `None` while a fence is in progress.
+    pub(in crate::server) fn next_fence_at(&self) -> Option<Instant> {
+        let waits = |member: &&Member| {
+            member.standing == Standing::Evicted && !member.is_gone && member.fence_at > Instant(0)
+        };
+        let waiting = self.members.all().iter().filter(|_| self.fencing.is_none()).filter(waits);
+        waiting.map(|member| member.fence_at).min()
+    }
+}
+
 impl Server<'_> {
     /// Returns the next client to fence. A platform that can fence calls this after each step, and
     /// reports the result with [`fenced`](Self::fenced); no other request is returned until then. A
     /// platform that cannot fence never calls it.
     pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
         self.serving()?;
-        if self.fencing.is_some() || !self.voter.may_act(now) {
+        if self.office.clients.fencing.is_some() || !self.voter.may_act(now) {
             return None;
         }
         let wants = |member: &&mut Member| {
             member.standing == Standing::Evicted && !member.is_gone && member.fence_at <= now
         };
-        let member = self.office.members.all_mut().iter_mut().find(wants)?;
+        let member = self.office.clients.members.all_mut().iter_mut().find(wants)?;
         member.fence_at = Instant(0);
         let (client, machine, failures) = (member.client, member.machine, member.fence_failures);
-        self.fencing = Some(client);
+        self.office.clients.fencing = Some(client);
         Some(Fence { client, machine, failures })
     }
 
     /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,
     /// and that none of its submitted I/O can still reach the device.
     pub fn fenced(&mut self, now: Instant, client: ClientId, is_fenced: bool) {
-        if self.fencing == Some(client) {
-            self.fencing = None;
+        if self.office.clients.fencing == Some(client) {
+            self.office.clients.fencing = None;
         }
         let is_fenced = is_fenced || is_active(Mutant::FenceFailureIsProof);
         self.counters.fences += u64::from(is_fenced);
         let first_pause = self.timers.lasts(Timer::Fence);
-        let Some(member) = self.office.members.find(client) else { return };
+        let Some(member) = self.office.clients.members.find(client) else { return };
         if is_fenced {
             member.is_gone = true;
         } else {
@@ -86,16 +98,6 @@ impl Server<'_> {
             member.fence_failures = member.fence_failures.saturating_add(1);
             member.fence_at = now.plus(pause.min(RETRY_MAX));
         }
-    }
-
-    /// The time of the next fence retry.
-    pub(in crate::server) fn fence_at(&self) -> Option<Instant> {
-        let idle = self.serving().is_some() && self.fencing.is_none();
-        let waits = |member: &&Member| {
-            member.standing == Standing::Evicted && !member.is_gone && member.fence_at > Instant(0)
-        };
-        let waiting = self.office.members.all().iter().filter(|_| idle).filter(waits);
-        waiting.map(|member| member.fence_at).min()
     }
 
     /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
@@ -108,7 +110,7 @@ impl Server<'_> {
     ) {
         let client = request.client;
         let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
-        let member = self.office.members.find(client);
+        let member = self.office.clients.members.find(client);
         if let Err(error) = validate(member.as_deref(), up, request) {
             let _ = self.sessions.answer(session, ticket, &Outcome::Failed(error, None));
             return;

@@ -185,6 +185,12 @@ impl<'m> Members<'m> {
         self.members[..self.len].iter_mut().find(|member| member.client == client)
     }
 
+    /// The member with the lowest id that is at least `from`.
+    pub(in crate::server) fn first_from(&self, from: ClientId) -> Option<Member> {
+        let later = self.all().iter().filter(|member| member.client >= from);
+        later.min_by_key(|member| member.client).copied()
+    }
+
     /// A client's open transaction; 0 if none.
     pub(in crate::server) fn open_seq(&mut self, client: ClientId) -> Seq {
         self.find(client).map_or(Seq(0), |member| member.seq)

@@ -22,19 +22,20 @@ impl Server<'_> {
         now: Instant,
         index: usize,
     ) -> Option<Result<Progress, Halt>> {
-        let Slot { work, replay, pins, payload, client, .. } = &mut self.office.table.slots[index];
+        let (slot, scratch) = self.office.requests.slot_and_scratch(index);
+        let Slot { work, replay, pins, payload, client, .. } = slot;
         let is_due = match work {
             Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
             _ => matches!(work, Work::Farewell),
         };
-        let members = is_due.then_some(&mut self.office.members)?;
+        let members = is_due.then_some(&mut self.office.clients.members)?;
         let member = members.find(*client).filter(|member| member.has_journal)?;
-        let (store, scratch) = (&mut self.store, self.scratch.as_deref_mut().expect("carved"));
+        let store = &mut self.store;
         let mut cx = Context { store, pins, scratch, volume_blocks: self.config.volume.blocks() };
         let stepped = replay.step(&mut cx, member, payload);
         match stepped {
             Ok(Replayed::Entries(count)) => {
-                self.office.planner.on_recorded(now);
+                self.office.compactions.planner.on_recorded(now);
                 self.counters.replayed += 1;
                 self.events.push(ServerEvent::Replayed(*client, count));
             }

@@ -54,14 +54,14 @@ struct Refused {
 }
 
 /// The lock server, and the refusals that wait for a window.
-pub(in crate::server) struct ClusterLocks<'m> {
-    pub(in crate::server) server: LockServer<'m>,
+pub(super) struct ClusterLocks<'m> {
+    pub(super) server: LockServer<'m>,
     refused: &'m mut [Option<Refused>],
     refused_len: usize,
 }
 
 impl<'m> ClusterLocks<'m> {
-    pub(in crate::server) fn carve(
+    pub(super) fn carve(
         arena: &mut Arena<'m>,
         limits: &Limits,
         clients_max: u16,
@@ -75,7 +75,7 @@ impl<'m> ClusterLocks<'m> {
     }
 
     /// Drops all state at the end of a term.
-    pub(in crate::server) fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.server.reset();
         self.refused_len = 0;
     }
@@ -90,21 +90,23 @@ impl<'m> ClusterLocks<'m> {
 impl Server<'_> {
     /// Begins lock recovery, after all client records have been loaded.
     pub(in crate::server) fn start_locks(&mut self, now: Instant) {
-        for member in self.office.members.all().iter().filter(|member| !member.is_ghost_over) {
-            let recorded = self.office.locks.server.record(member.client);
+        for member in
+            self.office.clients.members.all().iter().filter(|member| !member.is_ghost_over)
+        {
+            let recorded = self.office.locks.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
         }
-        self.office.locks.server.start();
-        for at in 0..self.office.members.all().len() {
+        self.office.locks.cluster.server.start();
+        for at in 0..self.office.clients.members.all().len() {
             let Member { client, standing, is_ghost_over, has_journal, .. } =
-                self.office.members.all()[at];
+                self.office.clients.members.all()[at];
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
             let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
             if standing == Standing::Evicting && !is_ghost_over && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
-                self.office.locks.server.evict(client);
+                self.office.locks.cluster.server.evict(client);
                 let until = self.timers.after(now, Timer::Ghost);
-                self.office.members.all_mut()[at].ghost_until = Some(until);
+                self.office.clients.members.all_mut()[at].ghost_until = Some(until);
             }
         }
     }
@@ -114,7 +116,7 @@ impl Server<'_> {
         if !self.sessions.has(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
         }
-        let greeted = self.office.locks.server.handle_greeting(client);
+        let greeted = self.office.locks.cluster.server.handle_greeting(client);
         match greeted {
             Ok(()) => drop(self.sessions.admit(now, stream, client)),
             // The locks of departed clients are still being released.
@@ -134,9 +136,9 @@ impl Server<'_> {
     ) -> Result<(), Breach> {
         let message = ToServer::parse(record).map_err(|_| Breach)?;
         self.trace_lock_received(now, client, &message);
-        let refusal = self.office.locks.server.handle_message(now, client, &message);
+        let refusal = self.office.locks.cluster.server.handle_message(now, client, &message);
         if let Some(message) = refusal.map_err(|_| Breach)? {
-            self.office.locks.refuse_later(Refused { session, ticket, message });
+            self.office.locks.cluster.refuse_later(Refused { session, ticket, message });
         } else {
             let done = Outcome::Done(ServerAnswer::LockAsk);
             // The session exists: its message was just received.
@@ -153,26 +155,26 @@ impl Server<'_> {
         held: &Vec<Held, HELD_LOCKS_MAX>,
     ) -> Result<(), Breach> {
         self.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
-        let member = self.office.members.find(client).ok_or(Breach)?;
+        let member = self.office.clients.members.find(client).ok_or(Breach)?;
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(Breach) };
         }
-        self.office.locks.server.handle_batch(now, client, held).map_err(|_| Breach)
+        self.office.locks.cluster.server.handle_batch(now, client, held).map_err(|_| Breach)
     }
 
     /// Steps the lock server and sends its messages.
     pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
-        let more = self.office.locks.server.step(now, LOCK_STEPS);
+        let more = self.office.locks.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals();
-        for at in 0..self.office.members.all().len() {
-            let Member { client, asked_held, is_new, .. } = self.office.members.all()[at];
+        for at in 0..self.office.clients.members.all().len() {
+            let Member { client, asked_held, is_new, .. } = self.office.clients.members.all()[at];
             let Some(session) = self.sessions.find(client) else { continue };
             if is_new && !asked_held {
                 let from = ServerRequest::Recover(KeyBytes::ZERO);
                 let asked = self.sessions.request(session, &from).is_ok();
-                self.office.members.all_mut()[at].asked_held = asked;
+                self.office.clients.members.all_mut()[at].asked_held = asked;
             }
-            if !is_new || self.office.members.all()[at].asked_held {
+            if !is_new || self.office.clients.members.all()[at].asked_held {
                 self.notify(session, client);
             }
         }
@@ -183,7 +185,9 @@ impl Server<'_> {
     fn notify(&mut self, session: SessionId, client: ClientId) {
         let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
         while can(self, Kind::LockTell) && can(self, Kind::Recover) {
-            let Some(message) = self.office.locks.server.poll_message(client) else { return };
+            let Some(message) = self.office.locks.cluster.server.poll_message(client) else {
+                return;
+            };
             let sent = self.send(session, &message);
             assert!(sent, "the window was checked");
         }
@@ -211,19 +215,19 @@ impl Server<'_> {
 
     pub(in crate::server) fn send_refusals(&mut self) {
         let mut kept = 0;
-        for at in 0..self.office.locks.refused_len {
-            let Some(refused) = self.office.locks.refused[at] else { continue };
+        for at in 0..self.office.locks.cluster.refused_len {
+            let Some(refused) = self.office.locks.cluster.refused[at] else { continue };
             let Refused { session, ticket, message } = refused;
             let is_closed = self.sessions.client(session).is_none();
             if is_closed || self.send(session, &message) {
                 let done = Outcome::Done(ServerAnswer::LockAsk);
                 let _ = self.sessions.answer(session, ticket, &done);
             } else {
-                self.office.locks.refused[kept] = Some(refused);
+                self.office.locks.cluster.refused[kept] = Some(refused);
                 kept += 1;
             }
         }
-        self.office.locks.refused_len = kept;
+        self.office.locks.cluster.refused_len = kept;
     }
 }
 

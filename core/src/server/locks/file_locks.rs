@@ -30,7 +30,7 @@ impl Server<'_> {
     /// Begins recovery after all client records have been loaded: any mounted client may hold
     /// locks.
     pub(in crate::server) fn start_file_locks(&mut self) {
-        for member in self.office.members.all_mut() {
+        for member in self.office.clients.members.all_mut() {
             member.owes_file_locks = member.standing == Standing::Mounted;
         }
     }
@@ -46,7 +46,7 @@ impl Server<'_> {
         let mut outgoing = Records::new();
         for record in asked {
             let message = Message::parse(record).map_err(|_| Breach)?;
-            let answer = self.office.file_locks.handle(client, &message);
+            let answer = self.office.locks.files.handle(client, &message);
             if answer == Err(Violation::NoRoom) {
                 self.events.push(ServerEvent::FileLocksOverflow(client));
             }
@@ -73,7 +73,7 @@ impl Server<'_> {
         ticket: Ticket,
         asked: &HoldersRecord,
     ) {
-        let (locks, ino) = (&mut self.office.file_locks, Ino(asked.ino.get()));
+        let (locks, ino) = (&mut self.office.locks.files, Ino(asked.ino.get()));
         if locks.is_recovering() {
             let _ = self.sessions.answer(session, ticket, &Outcome::Failed(ErrorCode::Busy, None));
             return;
@@ -87,22 +87,16 @@ impl Server<'_> {
     }
 
     /// Marks a client's file locks as recovered.
-    pub(in crate::server) fn owes_no_file_locks(&mut self, client: ClientId) {
-        if let Some(member) = self.office.members.find(client) {
+    pub(super) fn owes_no_file_locks(&mut self, client: ClientId) {
+        if let Some(member) = self.office.clients.members.find(client) {
             member.owes_file_locks = false;
         }
     }
 
-    /// Releases the file locks of a client that has left or is evicted.
-    pub(in crate::server) fn free_file_locks(&mut self, client: ClientId) {
-        self.owes_no_file_locks(client);
-        self.office.file_locks.forget(client);
-    }
-
     /// Decides pending requests and notifies their clients.
     pub(in crate::server) fn step_file_locks(&mut self) -> More {
-        let locks = &mut self.office.file_locks;
-        let owes = self.office.members.all().iter().any(|member| member.owes_file_locks);
+        let locks = &mut self.office.locks.files;
+        let owes = self.office.clients.members.all().iter().any(|member| member.owes_file_locks);
         if locks.is_recovering() && !owes {
             locks.recovered();
         }
@@ -114,15 +108,15 @@ impl Server<'_> {
     }
 
     fn send_file_locks(&mut self) {
-        for at in 0..self.office.members.all().len() {
-            let client = self.office.members.all()[at].client;
+        for at in 0..self.office.clients.members.all().len() {
+            let client = self.office.clients.members.all()[at].client;
             let Some(session) = self.sessions.find(client) else { continue };
             if self.sessions.can_request(session, Kind::FileLockTell).is_err() {
                 continue;
             }
             let mut outgoing = Records::new();
             while !outgoing.is_full()
-                && let Some(message) = self.office.file_locks.poll_message(client)
+                && let Some(message) = self.office.locks.files.poll_message(client)
             {
                 let _ = outgoing.push(message.emit());
             }

@@ -22,6 +22,7 @@
 //! unlinked in a root of this or an earlier leader, and an unlinked inode cannot be opened. The
 //! requester's deletion needs a commit, which only the successor can make.
 
+use super::LockServices;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::{INOS_MAX, InoSet, Inos, Outcome, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
@@ -41,24 +42,42 @@ struct Query {
 }
 
 /// The state of the orphan query.
-pub(in crate::server) struct Orphans<'m> {
+pub(super) struct Orphans<'m> {
     query: Option<Query>,
     /// The requests whose answers are outstanding.
     asked: &'m mut [Option<(SessionId, RequestId)>],
 }
 
 impl<'m> Orphans<'m> {
-    pub(in crate::server) fn carve(
-        arena: &mut Arena<'m>,
-        clients: u32,
-    ) -> Result<Orphans<'m>, ArenaFull> {
+    pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Orphans<'m>, ArenaFull> {
         Ok(Orphans { query: None, asked: arena.slice(clients, |_| None)? })
     }
 
     /// Clears the state at the end of a query or a term.
-    pub(in crate::server) fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.query = None;
         self.asked.fill(None);
+    }
+}
+
+impl LockServices<'_> {
+    /// Handles a client's list of the inodes that it uses. `None` counts as all of them.
+    pub(in crate::server) fn on_in_use(
+        &mut self,
+        session: SessionId,
+        name: RequestId,
+        used: Option<InoSet>,
+    ) {
+        let asked = self.orphans.asked.iter_mut().find(|asked| **asked == Some((session, name)));
+        // Ignores a late answer to a query that has failed.
+        let (Some(asked), Some(query)) = (asked, &mut self.orphans.query) else {
+            return;
+        };
+        *asked = None;
+        match used {
+            Some(used) => query.used = query.used.union(used),
+            None => query.used = query.all,
+        }
     }
 }
 
@@ -71,28 +90,29 @@ impl Server<'_> {
         inos: &Vec<U64, INOS_MAX>,
     ) {
         let inos = Inos::new(inos).expect("it was parsed");
-        let is_early = self.office.locks.server.is_recovering() || !self.can_ask_all(session);
-        if self.office.orphans.query.is_some()
+        let is_early =
+            self.office.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
+        if self.office.locks.orphans.query.is_some()
             || is_early && !is_active(Mutant::OrphansBeforeRecovery)
         {
             let busy = Outcome::Failed(ErrorCode::Busy, None);
             let _ = self.sessions.answer(session, ticket, &busy);
             return;
         }
-        for at in 0..self.office.members.all().len() {
+        for at in 0..self.office.clients.members.all().len() {
             let other = self.other(at, session);
-            self.office.orphans.asked[at] = other.map(|other| {
+            self.office.locks.orphans.asked[at] = other.map(|other| {
                 let name = self.sessions.request(other, &ServerRequest::InUse(inos));
                 (other, name.expect("the window was checked"))
             });
         }
         let (all, used) = (inos.all(), InoSet::default());
-        self.office.orphans.query = Some(Query { session, ticket, all, used });
+        self.office.locks.orphans.query = Some(Query { session, ticket, all, used });
     }
 
     /// The session of the member at index `at`, if it is mounted and not the requester.
     fn other(&self, at: usize, requester: SessionId) -> Option<SessionId> {
-        let member = self.office.members.all().get(at)?;
+        let member = self.office.clients.members.all().get(at)?;
         let asked = member.standing == Standing::Mounted;
         self.sessions.find(member.client).filter(|session| {
             let here = !is_active(Mutant::OrphansBeforeRecovery) || self.sessions.is_up(*session);
@@ -110,35 +130,15 @@ impl Server<'_> {
                 session == requester || self.sessions.is_up(session) && asks
             }),
         };
-        self.office.members.all().iter().all(can_ask)
-    }
-
-    /// Handles a client's list of the inodes that it uses. `None` counts as all of them.
-    pub(in crate::server) fn on_in_use(
-        &mut self,
-        session: SessionId,
-        name: RequestId,
-        used: Option<InoSet>,
-    ) {
-        let asked =
-            self.office.orphans.asked.iter_mut().find(|asked| **asked == Some((session, name)));
-        // Ignores a late answer to a query that has failed.
-        let (Some(asked), Some(query)) = (asked, &mut self.office.orphans.query) else {
-            return;
-        };
-        *asked = None;
-        match used {
-            Some(used) => query.used = query.used.union(used),
-            None => query.used = query.all,
-        }
+        self.office.clients.members.all().iter().all(can_ask)
     }
 
     /// Answers the query once it is complete or has failed.
     pub(in crate::server) fn step_orphans(&mut self) {
-        let Some(Query { session, ticket, all, used }) = &self.office.orphans.query else {
+        let Some(Query { session, ticket, all, used }) = &self.office.locks.orphans.query else {
             return;
         };
-        let waiting = self.office.orphans.asked.iter().flatten();
+        let waiting = self.office.locks.orphans.asked.iter().flatten();
         let (mut waits, mut fails) = (false, false);
         for (other, _) in waiting {
             waits = true;
@@ -151,6 +151,6 @@ impl Server<'_> {
         };
         // The requester may have disconnected.
         let _ = self.sessions.answer(*session, *ticket, &outcome);
-        self.office.orphans.reset();
+        self.office.locks.orphans.reset();
     }
 }

@@ -52,7 +52,9 @@ impl Server<'_> {
                 }
             }
         }
-        while let Some(stream) = self.knocks.poll_answer(|writes| self.voter.has_written(writes)) {
+        while let Some(stream) =
+            self.net.probes.poll_answer(|writes| self.voter.has_written(writes))
+        {
             self.sessions.answer_knock(now, stream);
         }
         let mounts = self.connected() + self.knocking(now);
@@ -72,13 +74,13 @@ impl Server<'_> {
             }
             Role::Knock => {
                 self.counters.knocks += 1;
-                if self.knocks.hear(now, greeting.nonce, greeting.term) {
+                if self.net.probes.hear(now, greeting.nonce, greeting.term) {
                     self.voter.watch_closely(now);
                 }
                 match self.serving() {
                     None => self.sessions.answer_knock(now, stream),
                     Some(_) => {
-                        if !self.knocks.wait(stream, self.voter.write_again()) {
+                        if !self.net.probes.wait(stream, self.voter.write_again()) {
                             self.sessions.refuse(now, stream, ErrorCode::Busy);
                         }
                     }
@@ -106,7 +108,7 @@ impl Server<'_> {
             Some(client) => known.client == client,
             None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
         };
-        let known = self.office.members.all().iter().find(is_it).copied();
+        let known = self.office.clients.members.all().iter().find(is_it).copied();
         let Some(Member { client, nonce, standing, .. }) = known else {
             return match greeting.client {
                 // Its farewell was executed, but the answer was lost.
@@ -138,7 +140,7 @@ impl Server<'_> {
 
     /// Begins to create the record of a new client, unless that is already in progress.
     fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
-        let is_pending = self.office.table.slots.iter().any(|slot| {
+        let is_pending = self.office.requests.table.slots.iter().any(|slot| {
             slot.stage != Stage::Free
                 && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
         });
@@ -147,13 +149,13 @@ impl Server<'_> {
         }
         let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
         let work = Work::Greet { stream, nonce, machine, client };
-        self.office.table.begin(work, client).map(drop)
+        self.office.requests.table.begin(work, client).map(drop)
     }
 
     /// Dispatches the message at the head of a session.
     fn on_message(&mut self, now: Instant, session: SessionId) {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
-        let known = self.office.members.find(client).copied();
+        let known = self.office.clients.members.find(client).copied();
         let is_mounted = known.is_some_and(|known| known.standing == Standing::Mounted);
         let Some(incoming) = self.sessions.head(session) else { return };
         let Incoming::Request(request) = incoming else {
@@ -239,7 +241,7 @@ impl Server<'_> {
             }
             // These are answered at once.
             ClientRequest::Introduce(card) => {
-                self.office.cards.keep(now, client, &card, &self.office.members);
+                self.office.clients.set_info(now, client, &card);
                 Outcome::Done(ServerAnswer::Introduce)
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
@@ -275,13 +277,13 @@ impl Server<'_> {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
         let leaves = matches!(work, Work::Farewell);
         let compacts_nothing = leaves || matches!(work, Work::CompactReady { .. });
-        let index = match self.office.table.begin(work, client) {
+        let index = match self.office.requests.table.begin(work, client) {
             Ok(index) => index,
             Err(error) => {
                 return self.answer_head(now, session, &Outcome::Failed(error, None));
             }
         };
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         if let Some(Incoming::Request(request)) = self.sessions.head(session) {
             let mut emitter = Emitter::new(slot.payload);
             request.emit(&mut emitter);
@@ -295,7 +297,7 @@ impl Server<'_> {
         if compacts_nothing {
             self.forget_compactions(client);
         }
-        if let Some(member) = self.office.members.find(client).filter(|_| leaves) {
+        if let Some(member) = self.office.clients.members.find(client).filter(|_| leaves) {
             member.standing = Standing::Leaving;
         }
     }
@@ -323,7 +325,7 @@ impl Server<'_> {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
             Kind::LockTell | Kind::FileLockTell if error.is_some() => Err(Breach),
             Kind::InUse => {
-                self.on_in_use(session, name, used);
+                self.office.locks.on_in_use(session, name, used);
                 Ok(())
             }
             Kind::Compact => {

@@ -33,7 +33,7 @@ use outrider_hal::Instant;
 impl Server<'_> {
     /// Stops the server as soon as no client needs it; see [`is_over`](Self::is_over).
     pub fn leave(&mut self, now: Instant) {
-        if !core::mem::replace(&mut self.is_leaving, true) {
+        if !core::mem::replace(&mut self.net.is_leaving, true) {
             self.timers.set(now, Timer::Leave);
         }
     }
@@ -41,7 +41,7 @@ impl Server<'_> {
     /// Whether the server was asked to leave, but stays because its clients have no other server.
     #[must_use]
     pub fn stays(&self) -> bool {
-        self.is_leaving && !self.is_stopping && self.is_needed()
+        self.net.is_leaving && !self.is_stopping && self.is_needed()
     }
 
     /// Whether stopping would leave clients without a server: this one is the leader, has clients,
@@ -53,12 +53,13 @@ impl Server<'_> {
 
     /// Whether any client is still a member, or still connected.
     fn has_mounts(&self) -> bool {
-        self.office.members.all().iter().any(|member| !member.is_out()) || self.connected() > 0
+        self.office.clients.members.all().iter().any(|member| !member.is_out())
+            || self.connected() > 0
     }
 
     /// Advances the process of leaving.
     pub(in crate::server) fn step_leaving(&mut self, now: Instant) {
-        if !self.is_leaving || self.is_stopping {
+        if !self.net.is_leaving || self.is_stopping {
             return;
         }
         let serves = self.serving().is_some();

@@ -7,30 +7,28 @@
 //!   failure to listen is retried after a delay.
 //! * A client counts as reaching the server if it is connected or has recently sent a probe.
 
-use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::node::Action;
 use crate::quorum::Role;
 use crate::server::Server;
 use crate::server::timers::Timer;
-use blake2::{Blake2s256, Digest};
 use outrider_hal::{Instant, StreamId};
 
 impl<'m> Server<'m> {
     /// The number of clients that have recently sent a probe and are not connected.
-    pub(in crate::server) fn knocking(&self, now: Instant) -> usize {
+    pub(super) fn knocking(&self, now: Instant) -> usize {
         let is_connected = |nonce: &[u8; 16]| {
-            let members = self.office.members.all().iter();
+            let members = self.office.clients.members.all().iter();
             let mut clients = members.filter(|member| member.nonce == *nonce);
             let session = clients.find_map(|member| self.sessions.find(member.client));
             session.is_some_and(|session| self.sessions.is_up(session))
         };
-        self.knocks.recent(now).filter(|nonce| !is_connected(nonce)).count()
+        self.net.probes.recent(now).filter(|nonce| !is_connected(nonce)).count()
     }
 
     /// Whether the server accepts connections. A failure to listen is retried.
     #[must_use]
     pub fn is_listening(&self) -> bool {
-        self.is_listening
+        self.net.is_listening
     }
 
     /// Whether the server should listen: its voter takes part in elections.
@@ -47,46 +45,36 @@ impl<'m> Server<'m> {
     pub(in crate::server) fn poll_listening(&mut self, now: Instant) -> Option<Action<'m>> {
         if !self.wants_to_listen() {
             self.timers.stop(Timer::Listen);
-            return core::mem::take(&mut self.is_listening).then_some(Action::Unlisten);
+            return core::mem::take(&mut self.net.is_listening).then_some(Action::Unlisten);
         }
-        if self.is_listening || self.timers.is_running(now, Timer::Listen) {
+        if self.net.is_listening || self.timers.is_running(now, Timer::Listen) {
             return None;
         }
         self.timers.stop(Timer::Listen);
-        self.is_listening = true;
+        self.net.is_listening = true;
         self.office.course.listening_since = self.serving().map(|_| now);
-        Some(Action::Listen(self.config.listen.unwrap_or(self.endpoint)))
+        Some(Action::Listen(self.net.listen_address))
     }
 
     pub(in crate::server) fn on_listen_failed(&mut self, now: Instant) {
         self.counters.listen_failures += 1;
         self.office.course.listening_since = None;
-        if core::mem::take(&mut self.is_listening) {
+        if core::mem::take(&mut self.net.is_listening) {
             self.timers.set(now, Timer::Listen);
         }
     }
 
     pub(in crate::server) fn on_accepted(&mut self, now: Instant, stream: StreamId) {
-        let random = self.draw();
+        let random = self.net.next_challenge(&self.config.secret);
         match self.sessions.accept(now, stream, random) {
             Ok(displaced) => {
-                if !self.is_listening {
+                if !self.net.is_listening {
                     self.sessions.closed(stream);
                 }
                 // If the queue is full, the peer has to detect the dead connection by itself.
-                let _ = displaced.map(|stream| self.closes.push_back(stream));
+                let _ = displaced.map(|stream| self.net.closes.push_back(stream));
             }
-            Err(_) => drop(self.closes.push_back(stream)),
+            Err(_) => drop(self.net.closes.push_back(stream)),
         }
-    }
-
-    /// Generates an unpredictable challenge for a client.
-    fn draw(&mut self) -> [u8; RANDOM_BYTES] {
-        self.draws += 1;
-        let mut hash = Blake2s256::new();
-        hash.update(self.config.secret);
-        hash.update(self.draws.to_le_bytes());
-        let digest = hash.finalize();
-        core::array::from_fn(|at| digest[at])
     }
 }

@@ -31,7 +31,7 @@ struct Prober {
 }
 
 /// The clients that have recently sent a probe.
-pub(in crate::server) struct Knocks<'m> {
+pub(super) struct Knocks<'m> {
     probers: &'m mut [Option<Prober>],
     lifetime: Duration,
     /// Unanswered probes in order of arrival, each with the write that it waits for.
@@ -40,7 +40,7 @@ pub(in crate::server) struct Knocks<'m> {
 
 impl<'m> Knocks<'m> {
     /// Carves a table for `count` clients, each of which counts for `lifetime`.
-    pub(in crate::server) fn carve(
+    pub(super) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
         lifetime: Duration,
@@ -50,7 +50,7 @@ impl<'m> Knocks<'m> {
 
     /// Records a probe from the client with this nonce, which has lost the leader of term `lost`.
     /// Returns true if the client has just started probing, or has since lost a later leader.
-    pub(in crate::server) fn hear(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
+    pub(super) fn hear(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
         let lifetime = self.lifetime;
         // Its own entry, or else a free one, or else the least recently seen.
         let place = self.probers.iter_mut().min_by_key(|place| match place {
@@ -66,12 +66,12 @@ impl<'m> Knocks<'m> {
     }
 
     /// Queues a probe to be answered after the write `until`. Returns false if the queue is full.
-    pub(in crate::server) fn wait(&mut self, stream: StreamId, until: Writes) -> bool {
+    pub(super) fn wait(&mut self, stream: StreamId, until: Writes) -> bool {
         self.waiting.push_back((stream, until)).is_ok()
     }
 
     /// Returns the next probe that can be answered.
-    pub(in crate::server) fn poll_answer(
+    pub(super) fn poll_answer(
         &mut self,
         has_written: impl FnOnce(Writes) -> bool,
     ) -> Option<StreamId> {
@@ -83,7 +83,7 @@ impl<'m> Knocks<'m> {
     }
 
     /// The nonces of the clients that have recently sent a probe.
-    pub(in crate::server) fn recent(&self, now: Instant) -> impl Iterator<Item = [u8; 16]> {
+    pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = [u8; 16]> {
         let recent = move |at: &&Prober| at.counts(now, self.lifetime);
         self.probers.iter().flatten().filter(recent).map(|at| at.nonce)
     }

@@ -35,6 +35,7 @@
 //! * A check for the sake of refusals begins only when none is in progress, so it cannot starve the
 //!   check that a commit waits for.
 
+use super::claims::Claims;
 use super::compaction::{compacted, give_back_all};
 use super::eviction::{Note, evict, note};
 use super::farewell::farewell;
@@ -44,7 +45,7 @@ use super::load::{Loading, load};
 use super::loan::{loan, loan_answer, parse_loan_request};
 use super::table::{Slot as Place, Stage, Work};
 use super::transaction::{Opened, transaction};
-use super::{Context, Halt, Progress};
+use super::{Context, Halt, Progress, Requests};
 use crate::error::{Error, Stop, Wait};
 use crate::format::wire::message::{
     ClientRequest, ManifestRoot, Outcome, Payload, ServerAnswer, TransactionDone,
@@ -55,9 +56,10 @@ use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use crate::quorum::CheckToken;
 use crate::server::clients::members::{Member, Standing};
+use crate::server::compaction::Compactions;
 use crate::server::compaction::remote::Helper;
 use crate::server::events::ServerEvent;
-use crate::server::term::{Claims, Office};
+use crate::server::term::Office;
 use crate::server::timers::Timer;
 use crate::server::trace::WorkStep;
 use crate::server::transfers::RETRIES_MAX;
@@ -79,13 +81,17 @@ impl Server<'_> {
         self.wake_held(now);
         for _ in 0..RUNS_PER_STEP {
             while let Some(woken) = self.store.poll_wake() {
-                self.office.table.wake(woken);
+                self.office.requests.table.wake(woken);
             }
             if !self.is_in_office() {
                 return More::No;
             }
-            let Some(index) = self.office.table.next() else {
-                return if self.office.merger.wants_step() { More::Yes } else { More::No };
+            let Some(index) = self.office.requests.table.next() else {
+                return if self.office.compactions.local.wants_step() {
+                    More::Yes
+                } else {
+                    More::No
+                };
             };
             self.run(now, index);
         }
@@ -95,30 +101,30 @@ impl Server<'_> {
     /// Runs one attempt of a request.
     pub(in crate::server) fn run(&mut self, now: Instant, index: usize) {
         if self.is_to_wait(now, index) {
-            let slot = &mut self.office.table.slots[index];
+            let slot = &mut self.office.requests.table.slots[index];
             // The pinned blocks may have changed by the time it resumes.
             self.store.cache.release(&mut slot.pins);
             slot.pins.begin(slot.id);
-            self.office.table.hold(index);
+            self.office.requests.table.hold(index);
             self.counters.held += 1;
             self.trace_work(now, index, WorkStep::Throttled);
             return;
         }
         let lists = self.store.freed_lists();
-        let result = match self.is_made_short(index) {
+        let result = match self.office.requests.is_made_short(index) {
             true => Ok(Progress::Short),
             false => self.replay(now, index).unwrap_or_else(|| self.run_handler(now, index)),
         };
         if self.store.freed_lists() != lists {
-            self.office.course.returned = self.store.commit_now();
+            self.office.requests.last_freeing_commit = self.store.commit_now();
         }
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         match result {
             Ok(progress) => {
                 self.store.cache.release(&mut slot.pins);
                 slot.pins.begin(slot.id);
                 match progress {
-                    Progress::More => self.office.table.ready(index),
+                    Progress::More => self.office.requests.table.ready(index),
                     Progress::Done => self.on_done(now, index),
                     Progress::Known => self.on_known(now, index),
                     Progress::Waits => slot.stage = Stage::Parked,
@@ -135,7 +141,7 @@ impl Server<'_> {
                 self.on_corrupt_block(now, index);
             }
             Err(Halt::Stop(Stop::Fail(error))) => self.refuse(now, index, error.into()),
-            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.office.table.ready(index),
+            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.office.requests.table.ready(index),
             Err(Halt::Stop(Stop::Wait(Wait::Block(_) | Wait::Frame | Wait::Commit))) => {
                 slot.stage = Stage::Parked;
             }
@@ -144,7 +150,7 @@ impl Server<'_> {
 
     /// Called when a request is complete. Its answer waits for the commit.
     fn on_done(&mut self, now: Instant, index: usize) {
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         let commit = match &slot.work {
             Work::Load(_) => {
                 slot.stage = Stage::Free;
@@ -152,7 +158,7 @@ impl Server<'_> {
             }
             Work::EnterFreed | Work::FreeQuarantined { .. } | Work::GiveBack { .. } => {
                 slot.stage = Stage::Free;
-                if self.is_behind() || self.office.course.entering.is_cut {
+                if self.is_behind() || self.office.requests.drain.is_cut {
                     self.timers.start(now, Timer::Gather);
                 }
                 return;
@@ -180,7 +186,7 @@ impl Server<'_> {
     /// Called for a request that was executed before. The state that it read may be as new as the
     /// last change.
     fn on_known(&mut self, now: Instant, index: usize) {
-        match &self.office.table.slots[index].work {
+        match &self.office.requests.table.slots[index].work {
             // These have no client to answer.
             Work::Load(_)
             | Work::EnterFreed
@@ -202,7 +208,7 @@ impl Server<'_> {
     /// Makes a request wait until `commit` is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
         self.trace_work(now, index, WorkStep::Joined(commit));
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         slot.stage = Stage::Joined(commit);
         let early = is_active(Mutant::AnswerBeforeDurable)
             && matches!(slot.work, Work::Loan | Work::Transaction { .. });
@@ -211,7 +217,7 @@ impl Server<'_> {
         } else if self.store.open_commit() == Some(commit) {
             // Another client waits for a lock, so the group commit delay is skipped.
             let hands_over = matches!(slot.work, Work::Transaction { .. })
-                && self.office.locks.server.is_contended(slot.client);
+                && self.office.locks.cluster().is_contended(slot.client);
             match hands_over {
                 true => self.timers.set_at(Timer::Gather, now),
                 false => self.timers.start(now, Timer::Gather),
@@ -221,14 +227,17 @@ impl Server<'_> {
 
     /// Runs the next step of a request's handler.
     fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
-        let fenced = match &self.office.table.slots[index].work {
+        let fenced = match &self.office.requests.table.slots[index].work {
             Work::FreeQuarantined { .. } => self.gone(),
             _ => Gone::NOBODY,
         };
         let error_if_full =
             if self.is_place_coming() { ErrorCode::Busy } else { ErrorCode::TooMany };
-        let Server { office, store, scratch, config, counters, .. } = self;
-        let Office { table, members, planner, merger, course, .. } = office;
+        let Server { office, store, config, counters, .. } = self;
+        let Office { requests, clients, compactions, .. } = office;
+        let Requests { table, drain, scratch, .. } = requests;
+        let Compactions { planner, local } = compactions;
+        let members = &mut clients.members;
         let Place { work, loan: state, pins, payload, payload_len, client, .. } =
             &mut table.slots[index];
         let client = *client;
@@ -238,12 +247,12 @@ impl Server<'_> {
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
-            Work::EnterFreed => course.entering.step(&mut cx, counters),
+            Work::EnterFreed => drain.step(&mut cx, counters),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
-            Work::Compact => planner.run(&mut cx, members, merger.inputs()),
+            Work::Compact => planner.run(&mut cx, members, local.inputs()),
             Work::Merge => {
-                let progress = merger.run(&mut cx)?;
-                if progress == Progress::Done && merger.has_changed() {
+                let progress = local.run(&mut cx)?;
+                if progress == Progress::Done && local.has_changed() {
                     planner.on_changed();
                 }
                 Ok(progress)
@@ -333,9 +342,9 @@ impl Server<'_> {
     }
 
     /// Answers an executed request whose commit is confirmed.
-    pub(in crate::server) fn answer(&mut self, now: Instant, index: usize) {
+    pub(super) fn answer(&mut self, now: Instant, index: usize) {
         self.trace_work(now, index, WorkStep::Done);
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
@@ -352,11 +361,11 @@ impl Server<'_> {
             }
             Work::Greet { stream, client, .. } => {
                 let (stream, client) = (*stream, *client);
-                if let Some(member) = self.office.members.find(client) {
+                if let Some(member) = self.office.clients.members.find(client) {
                     (member.standing, member.is_new) = (Standing::Mounted, true);
                     member.recorded_at = now;
                 }
-                self.on_booted(now, client);
+                self.office.clients.on_booted(now, client);
                 // A client that has disconnected meanwhile returns with the same nonce.
                 return self.admit(now, stream, client);
             }
@@ -364,7 +373,7 @@ impl Server<'_> {
                 let blocks = state.blocks;
                 return self.on_evicted(now, client, blocks);
             }
-            Work::Note(Note::GhostOver) => return self.on_ghost_over(client),
+            Work::Note(Note::GhostOver) => return self.office.clients.on_ghost_over(client),
             Work::Note(Note::Namesake) => return self.on_unnamed(client),
             Work::Merge => return self.on_merged(now, index),
             Work::Compact => return self.on_planned(now),
@@ -375,7 +384,7 @@ impl Server<'_> {
                 ServerAnswer::Compacted
             }
             Work::CompactReady { at_once } => {
-                if let Some(member) = self.office.members.find(client) {
+                if let Some(member) = self.office.clients.members.find(client) {
                     member.helper = Helper::ready(*at_once);
                 }
                 ServerAnswer::CompactReady
@@ -393,9 +402,9 @@ impl Server<'_> {
     }
 
     /// Refuses a request, which has changed nothing.
-    pub(in crate::server) fn refuse(&mut self, now: Instant, index: usize, error: ErrorCode) {
+    pub(super) fn refuse(&mut self, now: Instant, index: usize, error: ErrorCode) {
         self.trace_work(now, index, WorkStep::Refused(error));
-        let slot = &mut self.office.table.slots[index];
+        let slot = &mut self.office.requests.table.slots[index];
         self.store.cache.release(&mut slot.pins);
         slot.stage = Stage::Free;
         self.counters.refused += 1;
@@ -405,7 +414,7 @@ impl Server<'_> {
         if error == ErrorCode::NoSpace {
             self.give_up_readers(now);
         }
-        let slot = &self.office.table.slots[index];
+        let slot = &self.office.requests.table.slots[index];
         match slot.work {
             Work::Greet { stream, .. } => self.sessions.refuse(now, stream, error),
             Work::Farewell | Work::Evict(_) | Work::Note(_) => {
@@ -413,7 +422,7 @@ impl Server<'_> {
             }
             // The leader cannot serve without the client records.
             Work::Load(_) => self.end_term(),
-            Work::EnterFreed => self.office.course.entering.on_refused(),
+            Work::EnterFreed => self.office.requests.drain.on_refused(),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. } | Work::Compact | Work::Merge | Work::GiveBack { .. } => {}
             Work::Loan
@@ -443,7 +452,7 @@ impl Server<'_> {
             more = self.store.step();
             if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
                 self.emit(now, TraceEvent::CommitStarted { commit });
-                let stable = self.office.members.stable(self.store.trees.next_seq);
+                let stable = self.office.clients.members.stable(self.store.trees.next_seq);
                 self.office.course.stable_closed = stable;
                 self.stop_commit_timers();
             }
@@ -452,7 +461,8 @@ impl Server<'_> {
                 Some(StoreEvent::Durable(commit)) => {
                     self.emit(now, TraceEvent::CommitDurable { commit });
                     self.begin_claim_check(now);
-                    self.office.claims.commit = Some((commit, self.office.claims.begun));
+                    self.office.requests.claims.commit =
+                        Some((commit, self.office.requests.claims.begun));
                 }
                 Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => {
                     self.emit(now, TraceEvent::StoreFailed {});
@@ -471,14 +481,14 @@ impl Server<'_> {
     }
 
     fn begin_claim_check(&mut self, now: Instant) {
-        self.office.claims.begun += 1;
-        self.voter.check_claims(now, CheckToken(self.office.claims.begun));
+        self.office.requests.claims.begun += 1;
+        self.voter.check_claims(now, CheckToken(self.office.requests.claims.begun));
     }
 
     /// Called when a request has read a corrupt block. It is refused after a claim check.
-    pub(in crate::server) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
-        let Claims { begun, clear, .. } = self.office.claims;
-        self.office.table.slots[index].stage = Stage::Doubted(begun + 1);
+    pub(super) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
+        let Claims { begun, clear, .. } = self.office.requests.claims;
+        self.office.requests.table.slots[index].stage = Stage::Doubted(begun + 1);
         if begun == clear {
             self.begin_claim_check(now);
         }
@@ -493,22 +503,22 @@ impl Server<'_> {
         if !self.voter.may_act(now) {
             return;
         }
-        let claims = &mut self.office.claims;
+        let claims = &mut self.office.requests.claims;
         claims.clear = check;
         if let Some((commit, _)) = claims.commit.filter(|(_, began)| *began <= check) {
             claims.commit = None;
             self.confirm(now, commit);
         }
         let mut waiting = false;
-        for index in 0..self.office.table.slots.len() {
-            if let Stage::Doubted(wanted) = self.office.table.slots[index].stage {
+        for index in 0..self.office.requests.table.slots.len() {
+            if let Stage::Doubted(wanted) = self.office.requests.table.slots[index].stage {
                 match wanted <= check {
                     true => self.refuse(now, index, ErrorCode::Corrupt),
                     false => waiting = true,
                 }
             }
         }
-        if waiting && self.office.claims.begun == check && self.is_in_office() {
+        if waiting && self.office.requests.claims.begun == check && self.is_in_office() {
             self.begin_claim_check(now);
         }
     }
@@ -524,15 +534,15 @@ impl Server<'_> {
         let course = &mut self.office.course;
         (course.confirmed, course.root) = (commit, root);
         course.stable = course.stable_closed;
-        course.entering.on_confirmed();
+        self.office.requests.drain.on_confirmed();
         self.answer_readers(commit);
         if let Phase::TakingOver(term) = self.phase {
             self.phase = Phase::Reading(term);
             let load = Work::Load(Loading::FIRST);
-            self.office.table.begin(load, ClientId(0)).expect("no other request");
+            self.office.requests.table.begin(load, ClientId(0)).expect("no other request");
         }
-        for index in 0..self.office.table.slots.len() {
-            if self.office.table.slots[index].stage == Stage::Joined(commit) {
+        for index in 0..self.office.requests.table.slots.len() {
+            if self.office.requests.table.slots[index].stage == Stage::Joined(commit) {
                 self.answer(now, index);
             }
         }

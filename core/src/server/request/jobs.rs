@@ -14,7 +14,7 @@ use outrider_hal::Instant;
 
 impl Server<'_> {
     /// Begins the jobs that are due.
-    pub(in crate::server) fn begin_jobs(&mut self, now: Instant) {
+    pub(super) fn begin_jobs(&mut self, now: Instant) {
         if !matches!(self.phase, Phase::Serving(_)) {
             return;
         }
@@ -24,19 +24,19 @@ impl Server<'_> {
             is_it && slot.stage != Stage::Free
         };
         // The space jobs run one at a time. If the table is full, a later step retries.
-        let is_running = self.office.table.slots.iter().any(is_space_job);
-        let needs_drain =
-            !self.office.course.entering.is_over && !self.store.trees.freed.is_empty();
+        let is_running = self.office.requests.table.slots.iter().any(is_space_job);
+        let needs_drain = self.office.requests.needs_drain(&self.store.trees);
         let checks = [Timer::Quarantine, Timer::QuarantineRetry];
         if checks.iter().any(|timer| self.timers.is_due(now, *timer)) {
             checks.iter().for_each(|timer| self.timers.stop(*timer));
             self.store.earlier_gone(self.gone());
             let work = Work::FreeQuarantined { from: FIRST_OF_LEADERS };
-            let has_begun = !is_running && self.office.table.begin(work, ClientId(0)).is_ok();
+            let has_begun =
+                !is_running && self.office.requests.table.begin(work, ClientId(0)).is_ok();
             let next = if has_begun { Timer::Quarantine } else { Timer::QuarantineRetry };
             self.timers.set(now, next);
         } else if needs_drain && !is_running {
-            let _ = self.office.table.begin(Work::EnterFreed, ClientId(0));
+            let _ = self.office.requests.table.begin(Work::EnterFreed, ClientId(0));
         }
         self.begin_compactions(now);
     }

@@ -23,6 +23,7 @@
 //! * The recall state ends with the term. The next leader sends new recalls, and the old ones are
 //!   harmless.
 
+use super::Requests;
 use super::loan::{LoanState, Short};
 use super::table::{Stage, Work};
 use crate::block::Chaos;
@@ -54,11 +55,29 @@ fn pressure(loan: &LoanState) -> Option<Pressure> {
     })
 }
 
+impl Requests<'_> {
+    /// Whether fault injection makes this loan's first attempt find no space.
+    pub(super) fn is_made_short(&mut self, index: usize) -> bool {
+        let slot = &self.table.slots[index];
+        let is_new = matches!(slot.work, Work::Loan) && slot.loan.short.is_none();
+        is_new && self.chaos.as_mut().is_some_and(Chaos::strikes)
+    }
+
+    /// The earliest deadline of the loans that wait for space.
+    pub(in crate::server) fn recalls_until(&self) -> Option<Instant> {
+        if self.table.throttled() == 0 {
+            return None;
+        }
+        let throttled = self.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
+        throttled.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
+    }
+}
+
 impl Server<'_> {
     /// Called when a loan has found no space. It resumes when more is free, or when there is
     /// nothing to wait for.
-    pub(in crate::server) fn on_short(&mut self, now: Instant, index: usize) {
-        let slot = &self.office.table.slots[index];
+    pub(super) fn on_short(&mut self, now: Instant, index: usize) {
+        let slot = &self.office.requests.table.slots[index];
         let (client, short) = (slot.client, slot.loan.short);
         let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
         self.recall(now, client);
@@ -66,27 +85,20 @@ impl Server<'_> {
         if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
             self.press(pressure);
         }
-        if self.office.course.returned > self.office.course.confirmed {
+        if self.office.requests.last_freeing_commit > self.office.course.confirmed {
             self.timers.start(now, Timer::Gather);
         }
         let wait = if is_awaited { RECLAIM_MAX } else { self.timers.lasts(Timer::Recall) };
         let until = short.map_or(now.plus(wait), |short| short.until);
         let free = self.store.trees.free.free_blocks();
         let is_last = now >= until || !self.is_space_coming(now, is_awaited);
-        let loan = &mut self.office.table.slots[index].loan;
+        let loan = &mut self.office.requests.table.slots[index].loan;
         (loan.short, loan.is_last) = (Some(Short { until, free }), is_last);
-        self.office.table.ready(index);
-    }
-
-    /// Whether fault injection makes this loan's first attempt find no space.
-    pub(in crate::server) fn is_made_short(&mut self, index: usize) -> bool {
-        let slot = &self.office.table.slots[index];
-        let is_new = matches!(slot.work, Work::Loan) && slot.loan.short.is_none();
-        is_new && self.chaos.as_mut().is_some_and(Chaos::strikes)
+        self.office.requests.table.ready(index);
     }
 
     /// Whether a loan waits for blocks.
-    pub(in crate::server) fn is_short(&self, now: Instant, loan: &LoanState) -> bool {
+    pub(super) fn is_short(&self, now: Instant, loan: &LoanState) -> bool {
         let Some(short) = loan.short.filter(|_| !loan.is_last) else { return false };
         let has_more = self.store.trees.free.free_blocks() > short.free;
         !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
@@ -95,13 +107,13 @@ impl Server<'_> {
     /// Starts on-demand compaction.
     fn press(&mut self, pressure: Pressure) {
         let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
-        self.office.planner.reclaim.press(pressure, seq);
+        self.office.compactions.planner.reclaim.press(pressure, seq);
     }
 
     /// Sends a recall to all clients except `but`.
     fn recall(&mut self, now: Instant, but: ClientId) {
         let until = self.timers.after(now, Timer::Recall);
-        for member in self.office.members.all_mut() {
+        for member in self.office.clients.members.all_mut() {
             if member.client != but
                 && member.standing == Standing::Mounted
                 && member.spare.is_unknown(now)
@@ -117,7 +129,7 @@ impl Server<'_> {
     /// Handles a client's answer that it is returning this many blocks.
     pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
         let until = self.timers.after(now, Timer::Recall);
-        if let Some(member) = self.office.members.find(client) {
+        if let Some(member) = self.office.clients.members.find(client) {
             member.spare = match blocks {
                 0 => Spare::None(until),
                 _ => Spare::Coming(until),
@@ -126,21 +138,21 @@ impl Server<'_> {
     }
 
     /// Called after a loan. The client may have unused blocks again, and may have returned some.
-    pub(in crate::server) fn on_lent(&mut self, index: usize) {
-        let slot = &self.office.table.slots[index];
+    pub(super) fn on_lent(&mut self, index: usize) {
+        let slot = &self.office.requests.table.slots[index];
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
-            self.office.planner.reclaim.relieve();
+            self.office.compactions.planner.reclaim.relieve();
             if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
                 // Compaction refills the reserve while deletes use it.
                 self.press(Pressure::Mild);
             }
         }
-        let Some(member) = self.office.members.find(client) else { return };
+        let Some(member) = self.office.clients.members.find(client) else { return };
         if matches!(member.spare, Spare::Coming(_)) {
-            self.office.course.returned = commit;
+            self.office.requests.last_freeing_commit = commit;
             member.spare = Spare::Unknown;
         } else if has_more && matches!(member.spare, Spare::None(_)) {
             member.spare = Spare::Unknown;
@@ -149,35 +161,22 @@ impl Server<'_> {
 
     /// Whether more space may soon be free.
     fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
-        let planner = &self.office.planner;
-        let is_compacting = planner.reclaim.effort().is_some()
-            || planner.is_at_work()
-            || !self.office.merger.inputs().is_empty();
-        let entering = &self.office.course.entering;
-        let is_draining =
-            (!entering.is_over || entering.is_cut) && !self.store.trees.freed.is_empty();
+        let is_compacting = self.office.compactions.is_compacting();
+        let drain = &self.office.requests.drain;
+        let is_draining = (!drain.is_over || drain.is_cut) && !self.store.trees.freed.is_empty();
         let waits = |client| {
-            self.office.table.slots.iter().any(|slot| {
+            self.office.requests.table.slots.iter().any(|slot| {
                 slot.client == client && slot.stage != Stage::Free && slot.loan.short.is_some()
             })
         };
         is_draining
             || (awaits_compaction && is_compacting)
-            || self.office.course.returned > self.office.course.confirmed
-            || self.office.members.all().iter().any(|member| match member.spare {
+            || self.office.requests.last_freeing_commit > self.office.course.confirmed
+            || self.office.clients.members.all().iter().any(|member| match member.spare {
                 Spare::Asked(until) => now < until,
                 // A client that waits for blocks returns none meanwhile.
                 Spare::Coming(until) => now < until && !waits(member.client),
                 Spare::Unknown | Spare::None(_) => false,
             })
-    }
-
-    /// The earliest deadline of the loans that wait for space.
-    pub(in crate::server) fn recalls_until(&self) -> Option<Instant> {
-        if self.office.table.throttled() == 0 {
-            return None;
-        }
-        let throttled = self.office.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
-        throttled.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
     }
 }

@@ -137,6 +137,11 @@ impl<'m> Table<'m> {
         })
     }
 
+    /// The requests in progress.
+    pub(in crate::server) fn active(&self) -> impl Iterator<Item = &Slot<'m>> {
+        self.slots.iter().filter(|slot| slot.stage != Stage::Free)
+    }
+
     /// Begins a request and queues it.
     pub(in crate::server) fn begin(
         &mut self,

@@ -15,10 +15,12 @@ use outrider_hal::Instant;
 impl Server<'_> {
     /// Whether this request must wait for level 0 to shrink, for the freed lists to drain, or for
     /// recalled space.
-    pub(in crate::server) fn is_to_wait(&self, now: Instant, index: usize) -> bool {
-        let slot = &self.office.table.slots[index];
+    pub(super) fn is_to_wait(&self, now: Instant, index: usize) -> bool {
+        let slot = &self.office.requests.table.slots[index];
         match slot.work {
-            Work::Transaction { .. } => self.is_pressed() || self.is_behind(),
+            Work::Transaction { .. } => {
+                self.office.compactions.throttles_writes(&self.store.trees) || self.is_behind()
+            }
             // A loan that has already changed the trees ends with what it has.
             Work::Loan => {
                 (slot.loan.commit == CommitNo(0) && self.is_behind())
@@ -39,27 +41,21 @@ impl Server<'_> {
         }
     }
 
-    /// Whether transactions must wait for compaction.
-    fn is_pressed(&self) -> bool {
-        let own = !self.office.merger.inputs().is_empty();
-        self.office.planner.is_pressed(&self.store.trees.level_runs, own)
-    }
-
     /// Whether requests that free space must wait for the freed lists to drain.
-    pub(in crate::server) fn is_behind(&self) -> bool {
-        self.office.course.entering.is_behind(&self.store.trees.freed)
+    pub(super) fn is_behind(&self) -> bool {
+        self.office.requests.drain.is_behind(&self.store.trees.freed)
     }
 
     /// Wakes the local compaction, and the throttled requests that can resume.
-    pub(in crate::server) fn wake_held(&mut self, now: Instant) {
-        if let Some(index) = self.office.merger.wake() {
-            self.office.table.ready(index);
+    pub(super) fn wake_held(&mut self, now: Instant) {
+        if let Some(index) = self.office.compactions.local.wake() {
+            self.office.requests.table.ready(index);
         }
-        if self.office.table.throttled() > 0 {
-            for index in 0..self.office.table.slots.len() {
-                let is_throttled = self.office.table.slots[index].stage == Stage::Held;
+        if self.office.requests.table.throttled() > 0 {
+            for index in 0..self.office.requests.table.slots.len() {
+                let is_throttled = self.office.requests.table.slots[index].stage == Stage::Held;
                 if is_throttled && !self.is_to_wait(now, index) {
-                    self.office.table.let_go(index);
+                    self.office.requests.table.let_go(index);
                 }
             }
         }

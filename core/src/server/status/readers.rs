@@ -187,7 +187,7 @@ impl Server<'_> {
             return Err(ErrorCode::NoSpace);
         }
         let until = self.timers.after(now, Timer::Pin);
-        self.office.readers.begin(self.store.commit_now(), until, Some(asked))?;
+        self.office.admin.readers.begin(self.store.commit_now(), until, Some(asked))?;
         self.update_pinned_range();
         if self.store.open_commit().is_some() {
             self.timers.start(now, Timer::Gather);
@@ -210,7 +210,7 @@ impl Server<'_> {
         let newest = self.office.course.confirmed.next();
         let chosen = commit.map(|commit| (commit, self.store.trees.next_run));
         let until = self.timers.after(now, Timer::Pin);
-        let reader = self.office.readers.renew(number, chosen, newest, until)?;
+        let reader = self.office.admin.readers.renew(number, chosen, newest, until)?;
         self.update_pinned_range();
         Ok(reader.pin(term, self.timers.lasts(Timer::Pin).as_millis()))
     }
@@ -219,7 +219,7 @@ impl Server<'_> {
         if term != self.store.term() {
             return Err(ErrorCode::NotFound);
         }
-        let reader = self.office.readers.end(number)?;
+        let reader = self.office.admin.readers.end(number)?;
         self.update_pinned_range();
         Ok(reader.pin(term, 0))
     }
@@ -227,7 +227,7 @@ impl Server<'_> {
     /// Answers the readers that waited for this commit.
     pub(in crate::server) fn answer_readers(&mut self, commit: CommitNo) {
         let (term, lease) = (self.store.term(), self.timers.lasts(Timer::Pin).as_millis());
-        for reader in self.office.readers.places.iter_mut().flatten() {
+        for reader in self.office.admin.readers.places.iter_mut().flatten() {
             if reader.since <= commit
                 && let Some((session, ticket)) = reader.asked.take()
             {
@@ -244,7 +244,7 @@ impl Server<'_> {
         let is_wanted = self.store.kept.blocks() > 0 && self.is_short_of_space();
         let is_lost = self.store.kept.take_lost() || is_wanted;
         let mut has_changed = false;
-        while let Some(reader) = self.office.readers.expire(now, is_lost) {
+        while let Some(reader) = self.office.admin.readers.expire(now, is_lost) {
             has_changed = true;
             self.counters.pins_lost += u64::from(is_lost);
             if let Some((session, ticket)) = reader.asked {
@@ -269,7 +269,7 @@ impl Server<'_> {
     /// Passes the lists that are no longer deferred to the drain.
     pub(in crate::server) fn enter_released(&mut self) {
         if let Some(first) = self.store.kept.take_released() {
-            self.office.course.entering.on_released(first, self.store.commit_now());
+            self.office.requests.drain.on_released(first, self.store.commit_now());
         }
     }
 
@@ -278,7 +278,7 @@ impl Server<'_> {
     }
 
     fn update_pinned_range(&mut self) {
-        self.store.keep(self.office.readers.keeping());
+        self.store.keep(self.office.admin.readers.keeping());
     }
 }
 

@@ -28,8 +28,15 @@ impl Server<'_> {
         let (trees, blocks) = (&self.store.trees, self.config.volume.blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.standing == Standing::Mounted;
-        let lent: u64 =
-            self.office.members.all().iter().filter(mounted).map(|member| member.lent).sum();
+        let lent: u64 = self
+            .office
+            .clients
+            .members
+            .all()
+            .iter()
+            .filter(mounted)
+            .map(|member| member.lent)
+            .sum();
         let free = trees.free.free_blocks() + self.store.freed_blocks();
         ServerAnswer::Statfs(Statfs {
             blocks,
@@ -40,21 +47,22 @@ impl Server<'_> {
 
     pub(in crate::server) fn status(&self, now: Instant) -> ServerAnswer<'static> {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let leading = now.since(self.office.course.serving_since).as_millis();
+        let leading = now.since(self.office.admin.serving_since).as_millis();
         ServerAnswer::Status(Status {
             term: self.store.term(),
             commit: self.office.course.confirmed,
             leading_ms: u64::try_from(leading).unwrap_or(u64::MAX),
-            clients: count(self.office.members.all().len()),
+            clients: count(self.office.clients.members.all().len()),
             clients_connected: count(self.connected()),
-            clients_recovering: count(self.office.locks.server.unrecovered().count()),
+            clients_recovering: count(self.office.locks.cluster().unrecovered().count()),
             clients_quarantined: count(
-                self.office.members.all().iter().filter(|m| m.is_out()).count(),
+                self.office.clients.members.all().iter().filter(|m| m.is_out()).count(),
             ),
-            locks: self.office.locks.server.granted(),
-            lock_waiters: count(self.office.locks.server.waiting().count()),
+            locks: self.office.locks.cluster().granted(),
+            lock_waiters: count(self.office.locks.cluster().waiting().count()),
             blocks_quarantined: self
                 .office
+                .clients
                 .members
                 .all()
                 .iter()
@@ -76,7 +84,7 @@ impl Server<'_> {
         from: ClientId,
     ) {
         let (mut list, mut from) = (Vec::<_, LIST_RECORDS_MAX>::new(), from);
-        while let Some(member) = self.next_member(from) {
+        while let Some(member) = self.office.clients.members.first_from(from) {
             if list.push(self.client_status(now, &member)).is_err() {
                 break;
             }
@@ -86,18 +94,13 @@ impl Server<'_> {
         let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Clients(list)));
     }
 
-    pub(in crate::server) fn next_member(&self, from: ClientId) -> Option<Member> {
-        let later = self.office.members.all().iter().filter(|member| member.client >= from);
-        later.min_by_key(|member| member.client).copied()
-    }
-
     fn client_status(&self, now: Instant, member: &Member) -> ClientStatusRecord {
         let client = member.client;
         let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
         let mounted = member.standing == Standing::Mounted;
         let lost_at = self.lost_at(member).filter(|_| mounted && !up);
         let left = |until: Option<Instant>| until.map_or(0, |until| ms(until.since(now)));
-        let recovering = self.office.locks.server.unrecovered().any(|other| other == client);
+        let recovering = self.office.locks.cluster().unrecovered().any(|other| other == client);
         let connected = if up { ClientStatusRecord::CONNECTED } else { 0 };
         let recovering = if recovering { ClientStatusRecord::RECOVERING } else { 0 };
         let standing = match member.standing {
@@ -129,7 +132,7 @@ impl Server<'_> {
         ticket: Ticket,
         skip: u64,
     ) {
-        let locks = &self.office.locks.server;
+        let locks = &self.office.locks.cluster();
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let waits = locks.waiting().skip(skip).take(LIST_RECORDS_MAX).map(|wait| {
             let mut others = locks.holders(&wait.name).filter(|held| held.client != wait.client);

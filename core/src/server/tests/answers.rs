@@ -42,15 +42,15 @@ fn serving(store: Store<'static>) -> Server<'static> {
 
 /// Runs a loan request until it waits or ends.
 fn ask(server: &mut Server<'_>, client: ClientId, request: &LoanRequest<'_>) -> Stage {
-    let index = server.office.table.begin(Work::Loan, client).unwrap();
-    let slot = &mut server.office.table.slots[index];
+    let index = server.office.requests.table.begin(Work::Loan, client).unwrap();
+    let slot = &mut server.office.requests.table.slots[index];
     let mut emitter = Emitter::new(slot.payload);
     ClientRequest::Loan(*request).emit(&mut emitter);
     slot.payload_len = emitter.used();
-    while let Some(next) = server.office.table.next() {
+    while let Some(next) = server.office.requests.table.next() {
         server.run(Instant(1), next);
     }
-    server.office.table.slots[index].stage
+    server.office.requests.table.slots[index].stage
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn drained_lists_do_not_throttle_requests() {
         rig.turn();
     }
     let mut server = serving(rig.store);
-    server.office.course.entering = entering;
+    server.office.requests.drain = entering;
     let request = loan_request(1, [10, 0], 0);
     assert!(matches!(ask(&mut server, client, &request), Stage::Joined(_)));
 }
