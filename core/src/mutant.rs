@@ -124,8 +124,6 @@ mutants! {
     EvictionByLease,
     /// A mount welcomed by the leader of a newer term goes on with the one of an older.
     GrantOfOldTerm,
-    /// What waits for the dropping of caches waits for the lock that is being given back.
-    ParkedInRevoke,
     /// A server that leads again goes on from what it had taken for a merge in its last term.
     StaleTermMemory,
     /// A number is called stable although changes made during a commit bear it.

@@ -75,9 +75,6 @@ pub struct OpId(pub u32);
 pub enum Class {
     /// It reads or changes items or file data.
     Ordinary,
-    /// The owner's dropping of caches may wait for it: a kernel that is told to forget a page or a
-    /// name waits for the requests that hold it. Served under the old grant.
-    Notified,
     /// It reads [`pages`] that the kernel keeps afterwards.
     Pages,
 }
@@ -195,12 +192,10 @@ struct Lock {
     /// Holds that wait.
     waiters: List,
     /// Number of waiters, by mode and class.
-    waiting: [[u32; 3]; 3],
+    waiting: [[u32; 2]; 3],
     refresh: u64,
     /// The newest transaction in which an item under it was dirtied.
     dirty: Seq,
-    /// There are data under it that are in no transaction yet.
-    buffered: bool,
     used_at: Instant,
     belief: Belief,
     pages: Pages,
@@ -217,10 +212,9 @@ impl Lock {
         revoke: None,
         users: [0; 3],
         waiters: List::EMPTY,
-        waiting: [[0; 3]; 3],
+        waiting: [[0; 2]; 3],
         refresh: 0,
         dirty: Seq(0),
-        buffered: false,
         used_at: Instant(0),
         belief: Belief::NONE,
         pages: Pages::NONE,
@@ -230,10 +224,9 @@ impl Lock {
 
     /// Whether an operation may use the lock now, ignoring the lease.
     fn admits(&self, wanted: Mode, class: Class) -> bool {
-        let drained = match (self.revoke, class) {
-            (None, _) => self.mode,
-            (_, Class::Notified) if !is_active(Mutant::ParkedInRevoke) => self.mode,
-            (Some(Revoke { to, phase, .. }), _) => match phase {
+        let drained = match self.revoke {
+            None => self.mode,
+            Some(Revoke { to, phase, .. }) => match phase {
                 Phase::Grace { .. } => self.mode,
                 _ if class == Class::Pages && !is_active(Mutant::PagesReadInRecall) => Mode::Null,
                 Phase::Unmapping => self.mode,
@@ -245,14 +238,14 @@ impl Lock {
     }
 
     fn has_waiting_writer(&self) -> bool {
-        self.waiting[Mode::Write.index()] != [0; 3]
+        self.waiting[Mode::Write.index()] != [0; 2]
     }
 
     /// How many waiters it admits.
     fn admissible(&self) -> u32 {
         let mut count = 0;
         for mode in Mode::USED {
-            for class in [Class::Ordinary, Class::Notified, Class::Pages] {
+            for class in [Class::Ordinary, Class::Pages] {
                 let waiting = self.waiting[mode.index()][class as usize];
                 count += if waiting > 0 && self.admits(mode, class) { waiting } else { 0 };
             }
@@ -266,7 +259,7 @@ impl Lock {
     }
 
     fn is_dirty(&self, durable: Seq) -> bool {
-        (self.buffered || self.dirty > durable) && !is_active(Mutant::ReleaseBeforeDurable)
+        self.dirty > durable && !is_active(Mutant::ReleaseBeforeDurable)
     }
 
     fn is_used(&self) -> bool {
@@ -557,17 +550,6 @@ impl<'m> LockClient<'m> {
         lock.dirty = lock.dirty.max(seq);
     }
 
-    /// There are, or there are no longer, data under the lock that are in no transaction yet.
-    pub fn mark_buffered(&mut self, now: Instant, name: &LockName, buffered: bool) {
-        let Some(slot) = self.table.find(name) else {
-            assert!(!buffered, "a dirty item needs a lock");
-            return;
-        };
-        self.locks[slot as usize].buffered = buffered;
-        self.advance(now, slot);
-        self.trim(now);
-    }
-
     /// Transactions up to this one are durable.
     pub fn on_durable(&mut self, now: Instant, seq: Seq) {
         self.durable = self.durable.max(seq);
@@ -794,12 +776,6 @@ impl<'m> LockClient<'m> {
             lock.users[mode.index()] += 1;
             if class == Class::Pages {
                 lock.pages.begin_read(mode);
-            }
-            if let Some(revoke) = &mut lock.revoke
-                && revoke.phase == Phase::Dropping
-                && !revoke.to.covers(mode)
-            {
-                revoke.disturbed = true;
             }
             let hold = self.holds[index as usize];
             self.unqueue_hold(index);

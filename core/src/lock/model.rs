@@ -85,7 +85,6 @@ const LEASE: Duration = Duration::from_millis(60);
 struct Operation {
     /// The locks to acquire, in order.
     wants: Vec<(LockName, Mode)>,
-    class: Class,
     /// The locks known to be held, each with its refresh number.
     held: Vec<(LockName, Mode, u64)>,
     parked: bool,
@@ -107,7 +106,6 @@ struct Mount {
     ops: Vec<Option<Operation>>,
     cache: BTreeMap<LockName, (u64, u64)>,
     pages: BTreeMap<LockName, u64>,
-    buffered: BTreeSet<LockName>,
     /// The dirty locks, each with the transaction that dirtied it.
     dirty: BTreeMap<LockName, u64>,
     open: u64,
@@ -129,7 +127,6 @@ struct Counts {
     stale_releases: u64,
     recovered: u64,
     extra_passes: u64,
-    notified_under_revoke: u64,
     commits: u64,
     failovers: u64,
     deaths: u64,
@@ -205,7 +202,6 @@ impl World {
             ops: vec![None; OPS],
             cache: BTreeMap::new(),
             pages: BTreeMap::new(),
-            buffered: BTreeSet::new(),
             dirty: BTreeMap::new(),
             open: 1,
             commit: None,
@@ -268,7 +264,6 @@ impl World {
         if let Some(message) = mount.locks.poll_message(self.now) {
             if let ToServer::Release { name, kept, .. } = message {
                 assert!(!mount.dirty.contains_key(&name), "released before the commit");
-                assert!(!mount.buffered.contains(&name), "released before the write-back");
                 let cached = mount.pages.contains_key(&name) && kept == Mode::Null;
                 assert!(!cached, "released before the pages were dropped");
                 self.last_release = Some((at, mount.term, message));
@@ -322,6 +317,18 @@ impl World {
         }
     }
 
+    /// Repeats the last revoke with the null mode, if it was for this lock. During a pass of
+    /// dropping caches, that forces another pass.
+    fn lower_revoke(&mut self, at: usize, lock: LockName) {
+        let mount = &mut self.mounts[at];
+        if let Some((to, term, ToClient::Revoke { name, generation, .. })) = self.last_revoke
+            && (to, term, name) == (at, mount.term, lock)
+        {
+            let message = ToClient::Revoke { name, generation, to: Mode::Null };
+            mount.locks.handle_message(self.now, term, &message).unwrap();
+        }
+    }
+
     /// Delivers a message twice. Sessions never do that, but it must be harmless.
     fn duplicate(&mut self) {
         if let Some((at, term, message)) = self.last_revoke.take()
@@ -364,10 +371,8 @@ impl World {
             };
             wants.insert(name.rank(), (name, mode));
         }
-        let notified = word >> 28 == 0 && wants.len() == 1;
-        let class = if notified { Class::Notified } else { Class::Ordinary };
         let wants = wants.into_values().collect();
-        mount.ops[slot] = Some(Operation { wants, class, held: Vec::new(), parked: false });
+        mount.ops[slot] = Some(Operation { wants, held: Vec::new(), parked: false });
         self.run(at, slot);
     }
 
@@ -380,19 +385,13 @@ impl World {
         let Some(operation) = &mut mount.ops[slot] else { return };
         let op = OpId(slot as u32);
         for (name, mode) in operation.wants.clone() {
-            match mount.locks.acquire(self.now, op, name, mode, operation.class) {
+            match mount.locks.acquire(self.now, op, name, mode, Class::Ordinary) {
                 Ok(Acquired::Held { refresh }) => {
                     operation.parked = false;
                     if operation.held.iter().any(|held| held.0 == name) {
                         continue;
                     }
                     operation.held.push((name, mode, refresh));
-                    let revoked = mount.locks.views().any(|view| {
-                        view.name == name && view.revoke.is_some_and(|to| !to.covers(mode))
-                    });
-                    if revoked && operation.class == Class::Notified {
-                        self.counts.notified_under_revoke += 1;
-                    }
                     if mode.reads() {
                         let value = match mount.cache.get(&name) {
                             Some((number, value)) if *number == refresh => *value,
@@ -413,7 +412,7 @@ impl World {
     }
 
     /// Performs and finishes an operation, if it holds all its locks.
-    fn finish(&mut self, at: usize, slot: usize, buffer: bool) {
+    fn finish(&mut self, at: usize, slot: usize) {
         self.run(at, slot);
         let mount = &mut self.mounts[at];
         if mount.dead {
@@ -430,13 +429,8 @@ impl World {
                     *truth += 1;
                     mount.cache.insert(name, (refresh, *truth));
                 }
-                if buffer && mode == Mode::Write {
-                    mount.buffered.insert(name);
-                    mount.locks.mark_buffered(self.now, &name, true);
-                } else {
-                    mount.dirty.insert(name, mount.open);
-                    mount.locks.mark_dirty(&name, Seq(mount.open));
-                }
+                mount.dirty.insert(name, mount.open);
+                mount.locks.mark_dirty(&name, Seq(mount.open));
             }
             if mode.reads() {
                 mount.pages.insert(name, mount.cache[&name].1);
@@ -484,6 +478,9 @@ impl World {
                 Some(Action::DropCaches { name, to, pass }) => {
                     self.counts.extra_passes += u64::from(pass > 0);
                     mount.dropping.push((name, to, false));
+                    if to == Mode::Read && word & 4 == 0 {
+                        self.lower_revoke(at, name);
+                    }
                 }
                 None => {}
             },
@@ -498,11 +495,6 @@ impl World {
                 }
             }
             2 if mount.commit.is_none() && (mount.want_commit || word & 4 != 0) => {
-                for name in core::mem::take(&mut mount.buffered) {
-                    mount.dirty.insert(name, mount.open);
-                    mount.locks.mark_dirty(&name, Seq(mount.open));
-                    mount.locks.mark_buffered(self.now, &name, false);
-                }
                 let value = |name: &LockName| mount.cache.get(name).map_or(0, |cached| cached.1);
                 let values = mount.dirty.keys().map(|name| (*name, value(name))).collect();
                 mount.commit = Some((mount.open, values));
@@ -614,7 +606,7 @@ impl World {
             16..24 => (0..=rest % 4).for_each(|_| self.server_sends(at)),
             24..31 => (0..=rest % 4).for_each(|_| self.client_sends(at)),
             31..39 => self.start_operation(at, slot, rest),
-            39..44 => (0..OPS).for_each(|slot| self.finish(at, slot, rest >> slot & 1 == 0)),
+            39..44 => (0..OPS).for_each(|slot| self.finish(at, slot)),
             44..54 => (0..=rest % 8).for_each(|index| self.act(at, rest >> (3 + 3 * index))),
             54..57 => self.pass_time(u64::from(rest % 1500)),
             57 => self.renew(at),
@@ -707,7 +699,7 @@ impl World {
                     self.act(at, word);
                 }
                 for slot in 0..OPS {
-                    self.finish(at, slot, false);
+                    self.finish(at, slot);
                 }
                 self.client_sends(at);
                 self.server_receives(at);
@@ -780,7 +772,6 @@ fn long_runs_match_model() {
         total.stale_releases += counts.stale_releases;
         total.recovered += counts.recovered;
         total.extra_passes += counts.extra_passes;
-        total.notified_under_revoke += counts.notified_under_revoke;
         total.commits += counts.commits;
         total.failovers += counts.failovers;
         total.deaths += counts.deaths;

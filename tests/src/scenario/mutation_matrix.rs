@@ -19,7 +19,6 @@
 //! | write-only items kept in the cache | [`Mutant::WriteOnlyItemsKept`] |
 //! | a greeting without its nonce | [`Mutant::GreetingWithoutNonce`] |
 //! | an orphan scan before recovery has ended | [`Mutant::OrphansBeforeRecovery`] |
-//! | parking during a revoke | [`Mutant::ParkedInRevoke`] |
 //! | a cached reply after lease expiry | [`Mutant::AnswerAfterLease`] |
 //! | state kept from an earlier term | [`Mutant::StaleTermMemory`] |
 //! | a grant accepted from an older term | [`Mutant::GrantOfOldTerm`] |
@@ -37,8 +36,6 @@
 //!   it, although half of their mounts evict at random. The cache's model-based tests catch it.
 //! * [`Mutant::WriteOnlyItemsKept`]: only index entries are written without being read, and no
 //!   operation reads them through the cache.
-//! * [`Mutant::ParkedInRevoke`]: it affects kernel requests that a page invalidation waits for. A
-//!   mount invalidates pages while it still serves all requests, so there are none.
 //! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
 //!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`], [`Mutant::GraceEndsUnheard`]: the
 //!   model kernels there have no page cache.
@@ -188,9 +185,6 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         ),
         Mutant::WriteOnlyItemsKept => {
             (None, Detector::Core("keeping_blind_items_would_show_what_others_have_deleted"))
-        }
-        Mutant::ParkedInRevoke => {
-            (None, Detector::Core("parking_what_a_notification_waits_for_would_never_end"))
         }
         Mutant::ReleaseWhileBelieved => {
             (None, Detector::Core("a_lock_given_back_too_early_would_leave_attributes_believed"))

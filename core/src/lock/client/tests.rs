@@ -97,7 +97,6 @@ fn revoke_goes_through_its_phases() {
     let mut client = mounted();
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.mark_dirty(&name(), Seq(3));
-    client.mark_buffered(START, &name(), true);
     revoke(&mut client, START, 5, Mode::Null);
     // Grace: while an operation uses it, others join.
     assert!(matches!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Held { .. })));
@@ -112,7 +111,6 @@ fn revoke_goes_through_its_phases() {
     client.release_all(end, OpId(1));
     // Dirty items are committed.
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
-    client.mark_buffered(end, &name(), false);
     client.on_durable(end, Seq(2));
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
     silent(&mut client, end);
@@ -227,69 +225,6 @@ fn a_lock_lingers_for_the_next_operation_of_one_writer() {
     silent(&mut client, at(600));
     client.handle_timeout(at(1080));
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
-}
-
-#[test]
-fn what_a_notification_waits_for_is_served_under_the_old_grant() {
-    let mut client = mounted();
-    hold(&mut client, 0, name(), 5, Mode::Write);
-    client.release_all(START, OpId(0));
-    revoke(&mut client, at(500), 5, Mode::Null);
-    assert_eq!(client.poll_action(), drops(Mode::Null, 0));
-    let now = at(600);
-    let ordinary = client.acquire(now, OpId(1), name(), Mode::Read, Class::Ordinary);
-    assert_eq!(ordinary, Ok(Acquired::Waiting));
-    let notified = client.acquire(now, OpId(2), name(), Mode::Write, Class::Notified);
-    assert!(matches!(notified, Ok(Acquired::Held { .. })));
-    client.mark_dirty(&name(), Seq(9));
-    // The pass ends while it is still there, and what it wrote or let be cached must go too.
-    client.caches_dropped(now, &name());
-    silent(&mut client, now);
-    client.release_all(now, OpId(2));
-    assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
-    client.on_durable(now, Seq(9));
-    assert_eq!(client.poll_action(), drops(Mode::Null, 1));
-    client.caches_dropped(now, &name());
-    assert_eq!(client.poll_message(now), Some(released(5, Mode::Null)));
-}
-
-/// The kernel is told to forget what it has under a lock, and asks for something that this waits
-/// for: whether both come to an end.
-fn a_question_from_the_kernel_during_a_revoke_ends() -> bool {
-    let mut client = mounted();
-    hold(&mut client, 0, name(), 5, Mode::Read);
-    client.release_all(START, OpId(0));
-    revoke(&mut client, at(500), 5, Mode::Null);
-    assert_eq!(client.poll_action(), drops(Mode::Null, 0));
-    let now = at(600);
-    let asked = client.acquire(now, OpId(1), name(), Mode::Read, Class::Notified);
-    // Parked, it is only served when the caches are dropped, which waits for its answer.
-    if asked == Ok(Acquired::Waiting) {
-        client.handle_timeout(at(10_000_000));
-        return client.poll_ready().is_some();
-    }
-    client.release_all(now, OpId(1));
-    for pass in 0.. {
-        client.caches_dropped(now, &name());
-        match client.poll_action() {
-            None => return client.poll_message(now) == Some(released(5, Mode::Null)),
-            dropped => assert_eq!((dropped, pass), (drops(Mode::Null, 1), 0)),
-        }
-    }
-    false
-}
-
-#[test]
-fn a_revoke_and_what_it_makes_the_kernel_ask_for_both_end() {
-    assert!(a_question_from_the_kernel_during_a_revoke_ends());
-}
-
-#[test]
-fn parking_what_a_notification_waits_for_would_never_end() {
-    activate(Some(Mutant::ParkedInRevoke));
-    let ends = a_question_from_the_kernel_during_a_revoke_ends();
-    activate(None);
-    assert!(!ends);
 }
 
 /// Returns true if a lock is released while the kernel still caches attributes read under it.
@@ -738,8 +673,7 @@ proptest! {
             }
             match kind {
                 6..9 if mode != Mode::Null => {
-                    let class = if op == 0 { Class::Notified } else { Class::Ordinary };
-                    let _ = client.acquire(now, OpId(op), name, mode, class);
+                    let _ = client.acquire(now, OpId(op), name, mode, Class::Ordinary);
                 }
                 9 => client.release_all(now, OpId(op)),
                 10 | 11 => {
