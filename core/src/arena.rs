@@ -1,14 +1,14 @@
-//! The one region of memory a node lives in, carved once at start into typed pools.
+//! Arena allocation: a node's single memory region, divided into typed pools at startup.
 //!
-//! Every component has a `carve` function that takes its pools from an [`Arena`]. The same
-//! functions run over a *measuring* arena answer how many bytes that takes, so the formula that is
-//! printed and the memory that is used are the same code.
+//! Every component has a `carve` function that takes its pools from an [`Arena`]. Run on a
+//! *measuring* arena, the same functions compute how many bytes they need, so the reported size and
+//! the memory used come from the same code.
 //!
 //! # Invariants
 //!
 //! * Two carved slices never overlap, and each is aligned for its type.
-//! * A measuring arena hands out empty slices and counts; what it counted is exactly what carving a
-//!   region aligned to [`REGION_ALIGN`] uses.
+//! * A measuring arena returns empty slices and only counts. Its count is exactly what carving uses
+//!   in a region aligned to [`REGION_ALIGN`].
 //! * Nothing carved is ever dropped: pools hold plain data, or are reset in place.
 //! * A [`LazyVec`] is not written before it grows. All of them lie at the end of the region, so a
 //!   platform with virtual memory pays only for the pages that are used.
@@ -17,7 +17,7 @@
 use core::mem::{MaybeUninit, align_of, size_of, take};
 use core::ops::{Deref, DerefMut};
 
-/// Alignment a region must have for its measure to be exact: that of a block.
+/// Required alignment of a region, which is that of a block. The measured size assumes it.
 pub const REGION_ALIGN: usize = align_of::<outrider_hal::Block>();
 
 /// Start and size of each [`LazyVec`] are multiples of this.
@@ -33,16 +33,16 @@ pub struct Arena<'m> {
     measuring: bool,
 }
 
-/// The region is too small for what the limits ask for, or not aligned to [`REGION_ALIGN`].
+/// The region is too small for the configured limits, or is not aligned to [`REGION_ALIGN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArenaFull;
 
-/// Lends memory for ever to be carved: what is in it counts for nothing.
+/// Converts static memory into a region for carving. Its contents are discarded.
 #[must_use]
 pub fn lend(memory: &'static mut [u8]) -> &'static mut [MaybeUninit<u8>] {
     let lent = core::ptr::from_mut(memory) as *mut [MaybeUninit<u8>];
-    // SAFETY: a `MaybeUninit<u8>` has the layout of a `u8`. Where bytes become uninitialised nobody
-    // meets them as `u8`: the borrow that is given away here lasts for ever.
+    // SAFETY: a `MaybeUninit<u8>` has the layout of a `u8`. Bytes that become uninitialised are
+    // never read as `u8`, because the borrow passed in lasts forever.
     unsafe { &mut *lent }
 }
 
@@ -74,12 +74,6 @@ impl<'m> Arena<'m> {
     #[must_use]
     pub fn bytes_eager(&self) -> usize {
         self.bytes_eager
-    }
-
-    /// Whether this arena only counts: its slices are empty whatever their length.
-    #[must_use]
-    pub fn is_measuring(&self) -> bool {
-        self.measuring
     }
 
     /// Carves `len` values, each made in place by `init` from its index.
@@ -171,7 +165,7 @@ impl<T> LazyVec<'_, T> {
         }
     }
 
-    /// Forgets all values, without dropping them.
+    /// Removes all values without dropping them.
     pub fn clear(&mut self) {
         self.len = 0;
     }
@@ -259,7 +253,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn too_small_or_crooked_a_region_is_refused() {
+    fn small_or_misaligned_region_is_refused() {
         let mut measure = Arena::measuring();
         carve(&mut measure).unwrap();
         let mut arena = Arena::new(region(measure.bytes_used() - 1)).unwrap();

@@ -429,8 +429,8 @@ impl<'m> Check<'m> {
             Id::Quorum => {
                 let slot = (blkno.0 - QUORUM_BLKNO.0) as u8;
                 let slot = Slot::new(slot).expect("one of the slots' blocks");
-                let ballot = quorum::parse(block, &volume, QUORUM_BLKNO, slot)?;
-                let confirmed = ballot.map(|ballot| ballot.confirmed);
+                let record = quorum::parse(block, &volume, QUORUM_BLKNO, slot)?;
+                let confirmed = record.map(|record| record.confirmed);
                 self.confirmed = self.confirmed.max(confirmed.unwrap_or_default());
                 Ok(())
             }

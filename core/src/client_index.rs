@@ -77,27 +77,27 @@ mod tests {
         #[test]
         fn matches_btree_map(steps in proptest::collection::vec((0u8..3, 0u64..12), 0..200)) {
             let mut arena = Arena::new(region(1 << 8)).unwrap();
-            let mut roster = Roster::carve(&mut arena, 12).unwrap();
+            let mut index = Roster::carve(&mut arena, 12).unwrap();
             let mut model = BTreeMap::new();
             for (slot, (step, client)) in (0..).zip(steps) {
                 let client = ClientId(client);
                 match step {
                     0 if !model.contains_key(&client) => {
-                        roster.insert(client, slot);
+                        index.insert(client, slot);
                         model.insert(client, slot);
                     }
                     1 => {
-                        roster.remove(client);
+                        index.remove(client);
                         model.remove(&client);
                     }
                     _ => {}
                 }
                 for id in (0..12).map(ClientId) {
-                    prop_assert_eq!(roster.find(id), model.get(&id).copied());
+                    prop_assert_eq!(index.find(id), model.get(&id).copied());
                 }
             }
-            roster.clear();
-            prop_assert!((0..12).all(|id| roster.find(ClientId(id)).is_none()));
+            index.clear();
+            prop_assert!((0..12).all(|id| index.find(ClientId(id)).is_none()));
         }
     }
 }

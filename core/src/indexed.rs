@@ -53,7 +53,7 @@ struct Node {
 }
 
 impl Node {
-    /// Stands for an empty subtree.
+    /// An empty subtree.
     const EMPTY: Node = Node { children: [NONE; 2], size_and_height: 0, farthest: NONE };
 
     fn size(&self) -> u32 {

@@ -1,20 +1,18 @@
-//! Doubly linked lists of slots, so that one can be taken out of the middle without a search.
+//! Intrusive doubly linked lists of array slots, with constant-time removal.
 //!
-//! A slot is a place in an array. Its [`Link`] stands either in the element itself, which is then
-//! [`Linked`], or in an array of links beside it: one array for all lists of a kind.
+//! A slot is an index into an array. Its [`Link`] is either embedded in the element, which then
+//! implements [`Linked`], or stored in a parallel array of links that several lists share.
 //!
 //! # Invariants
 //!
-//! * By one link a slot is in at most one list at a time. Whether it is in any, the link knows;
-//!   in which, its owner.
+//! * A link puts its slot in at most one list at a time. The link records whether it is listed; the
+//!   caller must know in which list.
 //! * Every call on a list is given the same array.
-//!
-//! What this module deliberately doesn't know: what is listed, and why.
 
 /// No slot.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// What stands for the previous slot in the link of one that is in no list.
+/// The value of `prev` in a link that is in no list.
 const UNLISTED: u32 = NONE - 1;
 
 /// A slot's neighbours in the list it is in.
@@ -25,7 +23,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Of a slot that is in no list.
+    /// The link of a slot that is in no list.
     pub(crate) const FREE: Link = Link { prev: UNLISTED, next: NONE };
 
     /// Whether the slot is in a list.
@@ -34,11 +32,11 @@ impl Link {
     }
 }
 
-/// Something that has a link.
+/// An element with an embedded link.
 pub(crate) trait Linked {
-    /// Its link.
+    /// Returns the link.
     fn link(&self) -> &Link;
-    /// Its link, to change it.
+    /// Returns the link for modification.
     fn link_mut(&mut self) -> &mut Link;
 }
 
@@ -61,15 +59,15 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// The list of nothing.
+    /// The empty list.
     pub(crate) const EMPTY: List = List { head: NONE, tail: NONE, len: 0 };
 
-    /// How many slots are in it.
+    /// The number of slots in the list.
     pub(crate) fn len(&self) -> u32 {
         self.len
     }
 
-    /// Whether nothing is in it.
+    /// Whether the list is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -84,13 +82,13 @@ impl List {
         (self.tail != NONE).then_some(self.tail)
     }
 
-    /// The slot behind this one, in whatever list that is.
+    /// The successor of a slot in its list.
     pub(crate) fn next<T: Linked>(slots: &[T], at: u32) -> Option<u32> {
         let next = slots[at as usize].link().next;
         (next != NONE).then_some(next)
     }
 
-    /// The slots, from the first.
+    /// Iterates over the slots from front to back.
     pub(crate) fn iter<'s, T: Linked>(
         &self,
         slots: &'s [T],
@@ -98,7 +96,7 @@ impl List {
         core::iter::successors(self.front(), |at| List::next(slots, *at))
     }
 
-    /// Puts a slot that is in no list behind the last.
+    /// Appends a slot that is in no list.
     pub(crate) fn push_back<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         let link = slots[at as usize].link_mut();
         assert!(!link.is_listed(), "already in a list");
@@ -111,7 +109,7 @@ impl List {
         self.len += 1;
     }
 
-    /// Puts a slot that is in no list before the first.
+    /// Prepends a slot that is in no list.
     pub(crate) fn push_front<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         let link = slots[at as usize].link_mut();
         assert!(!link.is_listed(), "already in a list");
@@ -124,7 +122,7 @@ impl List {
         self.len += 1;
     }
 
-    /// Takes out a slot that is in this list.
+    /// Removes a slot that is in this list.
     pub(crate) fn remove<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         let link = core::mem::replace(slots[at as usize].link_mut(), Link::FREE);
         assert!(link.is_listed(), "in no list");
@@ -139,14 +137,14 @@ impl List {
         self.len -= 1;
     }
 
-    /// Takes the first slot out.
+    /// Removes and returns the first slot.
     pub(crate) fn pop_front<T: Linked>(&mut self, slots: &mut [T]) -> Option<u32> {
         let at = self.front()?;
         self.remove(slots, at);
         Some(at)
     }
 
-    /// Puts a slot that is in this list behind the others.
+    /// Moves a slot of this list to the back.
     pub(crate) fn move_to_back<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         if self.tail != at {
             self.remove(slots, at);
@@ -154,14 +152,14 @@ impl List {
         }
     }
 
-    /// Puts a slot behind the last, unless it is in this list.
+    /// Appends a slot, unless it is already in this list.
     pub(crate) fn include<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         if !slots[at as usize].link().is_listed() {
             self.push_back(slots, at);
         }
     }
 
-    /// Takes a slot out, if it is in this list.
+    /// Removes a slot if it is in this list.
     pub(crate) fn exclude<T: Linked>(&mut self, slots: &mut [T], at: u32) {
         if slots[at as usize].link().is_listed() {
             self.remove(slots, at);
@@ -178,7 +176,7 @@ mod tests {
     use std::collections::VecDeque;
     use std::vec::Vec;
 
-    /// An element that has its link in itself.
+    /// An element with an embedded link.
     #[derive(Debug, Clone)]
     struct Element {
         link: Link,
@@ -207,7 +205,7 @@ mod tests {
         Exclude,
     }
 
-    /// What to do, with which of two lists, and with which slot.
+    /// Random steps: an operation, one of two lists, and a slot.
     fn steps() -> impl Strategy<Value = Vec<(Step, usize, u32)>> {
         use Step::{Exclude, Include, MoveToBack, PopFront, PushBack, PushFront, Remove};
         let step = prop::sample::select(std::vec![
@@ -223,8 +221,8 @@ mod tests {
     }
 
     proptest! {
-        /// Two lists over one array are two queues that share no slot. A step that a list may not
-        /// be asked for is left out.
+        /// Two lists over one array behave as two queues with no slot in common. Steps that would
+        /// violate a precondition are skipped.
         #[test]
         fn lists_are_queues(steps in steps()) {
             let mut slots = std::vec![Element { link: Link::FREE }; SLOTS as usize];
@@ -284,7 +282,7 @@ mod tests {
 
     #[test]
     #[should_panic = "already in a list"]
-    fn a_slot_is_in_one_list() {
+    fn pushing_listed_slot_panics() {
         let (mut links, mut lists) = ([Link::FREE; 2], [List::EMPTY; 2]);
         lists[0].push_back(&mut links, 1);
         lists[1].push_back(&mut links, 1);
@@ -292,7 +290,7 @@ mod tests {
 
     #[test]
     #[should_panic = "in no list"]
-    fn only_what_is_listed_is_removed() {
+    fn removing_unlisted_slot_panics() {
         let mut list = List::EMPTY;
         list.remove(&mut [Link::FREE], 0);
     }

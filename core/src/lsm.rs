@@ -7,7 +7,7 @@
 //! ```text
 //!   a transaction's items ---> build ---> blocks, and a manifest entry in level 0
 //!   manifest ---> read ---> window: all items in a range around a key
-//!   manifest ---> choose ---> merge ---> blocks, and a change of the manifest
+//!   manifest ---> picker ---> merge ---> blocks, and a change of the manifest
 //! ```
 //!
 //! All operations use a [block cache](crate::block) and space supplied by the caller. They run both

@@ -1,17 +1,17 @@
-//! Deliberate mistakes, so that tests can show that they would notice them.
+//! Mutants: deliberate bugs that show that the tests would detect them.
 //!
-//! A mutant is a single wrong decision at the place where the right one is made. Builds other than
-//! tests, and those with `--cfg outrider_mutants` (the simulator's mutant runs), have none: the
-//! question is answered no at compile time.
+//! A mutant is a single wrong decision, placed where the right one is made. Mutants exist only in
+//! tests and in builds with `--cfg outrider_mutants` (the simulator's mutant runs). In all other
+//! builds, [`is_active`] is false at compile time.
 
 macro_rules! mutants {
     ($( $(#[$doc:meta])* $mutant:ident, )*) => {
-        /// A mistake.
+        /// A deliberate bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Mutant { $( $(#[$doc])* $mutant, )* }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: &[Mutant] = &[ $( Mutant::$mutant, )* ];
         }
     };
@@ -22,67 +22,67 @@ mutants! {
     SharedRoots,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
-    /// The first commit of a term writes what is left of the last leader's reserve.
+    /// The first commit of a term writes to the rest of the previous leader's reserve.
     TakeoverOutsideReserve,
-    /// A new leader takes the last leader's reserve for its own, proven gone or not.
+    /// A new leader uses the previous leader's reserve even if that leader is not fenced.
     ReserveNotQuarantined,
-    /// A root doesn't name what the next commit may write.
+    /// A root does not list the blocks that the next commit may write.
     NoCommitReserve,
-    /// What earlier leaders may still write is free after a while, proven gone or not.
+    /// The quarantine of an earlier leader's blocks ends after a timeout, without fencing.
     QuarantineEndsByTime,
-    /// Merging leaves the oldest run of level 0 behind.
+    /// Compaction skips the oldest run of level 0.
     LevelZeroOutOfOrder,
-    /// A merge's space is recorded nowhere.
+    /// The output space of a local compaction is not recorded.
     MergeSpaceUnowned,
-    /// The space of a client's compaction is recorded nowhere.
+    /// The output space of a remote compaction is not recorded.
     CompactionSpaceUnowned,
-    /// What is being merged is chosen again.
+    /// The inputs of a running compaction are picked again.
     CompactionBusyIgnored,
-    /// What a merge has read is freed, and the manifest goes on naming it.
+    /// The inputs of a compaction are freed while the manifest still lists them.
     InputsFreedEarly,
-    /// What a transaction has used stays in its client's loans.
+    /// The extents that a transaction used stay in its client's loans.
     LoansNotShrunk,
-    /// A first greeting that is repeated makes another client.
+    /// A repeated first greeting creates a second client.
     GreetingWithoutNonce,
-    /// Who has not come back to a new server is not asked about nameless inodes.
+    /// Clients that have not reconnected to a new leader are not asked about orphans.
     OrphansBeforeRecovery,
-    /// Locks are granted although recorded clients have not reported what they hold.
+    /// Locks are granted before all recorded clients have reported their locks.
     GrantInRecovery,
-    /// A lock is granted as soon as what is in its way is being revoked.
+    /// A lock is granted as soon as the revoke of a conflicting grant is sent.
     GrantBeforeRelease,
-    /// What an evicted client was lent is free for others at once.
+    /// An evicted client's loans are freed immediately.
     EvictionFreesLoans,
-    /// A leader says that the claims are clear without having read them.
+    /// A leader reports that there is no competing claim without scanning the quorum blocks.
     AnswerBeforeReread,
-    /// A voter counts a leader's silence from when it began to follow, whatever it saw since.
+    /// A voter measures a leader's inactivity from its own join time, ignoring renewals since.
     EvictByOwnClock,
     /// A leader counts its lease from the completion of a renewal.
     LeaseFromCompletion,
-    /// A voter takes office without having looked for other claims after its own.
+    /// A voter becomes leader without scanning for other claims after its own.
     ClaimWithoutLook,
-    /// A voter takes office on a claim that has stood for longer than a lease.
+    /// A voter becomes leader on a claim that is older than a lease.
     ClaimWithoutLease,
-    /// What is read under an old root enters the item cache.
+    /// Items read under an old root enter the item cache.
     FillUnderOldRoot,
     /// Items that were written without having been read stay in the cache after their commit.
     WriteOnlyItemsKept,
-    /// An entry that is evicted from a directory leaves no trace.
+    /// An evicted directory entry is not added to the evicted-name filter.
     GhostForgotten,
-    /// What names a directory has is remembered when its lock has been given back.
+    /// A directory's evicted-name filter survives the release of its lock.
     GhostsOutliveLock,
-    /// A block is opened whatever its checksum.
+    /// A block's checksum is not verified.
     ChecksumSkipped,
-    /// A mount tells the server of a transaction whose blocks it has not flushed.
+    /// A client sends a transaction before flushing its blocks.
     TransactionBeforeFlush,
-    /// An entry is written before its run and the data of its files are flushed.
+    /// A journal entry is written before its run and its file data are flushed.
     EntryBeforeFlush,
-    /// An fsync is answered before its entry is flushed.
+    /// An fsync completes before its journal entry is flushed.
     LoggedBeforeFlush,
-    /// An entry is written over the one before it.
+    /// A journal entry overwrites the previous one.
     EntryInPlace,
-    /// An entry is written on top of a transaction that is neither recorded nor logged.
+    /// A journal entry is based on a transaction that is neither committed nor journaled.
     EntryWithoutBase,
-    /// An fdatasync doesn't wait for what a write has changed of a file's size and extents.
+    /// An fdatasync does not wait for a write's changes to the file's size and extents.
     DataSyncedWithoutSize,
     /// A syncfs completes while its journal entry is still being written.
     SyncfsBeforeDurable,
@@ -90,102 +90,102 @@ mutants! {
     IdleNotSynced,
     /// A client that unmounts without a server does not write its journal.
     UnmountNotLogged,
-    /// A mount answers an fsync although the bulletin has changed.
+    /// A client completes an fsync although the eviction epoch block has changed.
     BulletinIgnored,
-    /// A lock is given back when what was changed under it is only in the journal.
+    /// A lock is released while changes made under it are only in the journal.
     LoggedFreesLock,
-    /// Entries are written over whose transaction isn't answered.
+    /// Journal entries are overwritten before their transaction is answered.
     JournalReusedEarly,
-    /// Blocks that an entry names as used may go back to the server.
+    /// Blocks that a journal entry lists as used may be returned to the server.
     LoggedBlocksGivenBack,
     /// An item that only the journal has is deleted without a tombstone.
     LoggedTombstoneDropped,
-    /// A leader reads the journal of a mount that may be alive, without a bulletin.
+    /// A leader reads the journal of a client that may be alive, without writing the eviction epoch
+    /// block.
     ReplayWithoutBulletin,
-    /// Entries are recorded of a client whose record doesn't say that it is evicted.
+    /// A client's journal is replayed before its record is marked as evicted.
     ReplayBeforeMark,
-    /// A journal ends unread.
+    /// A journal is discarded without being replayed.
     ReplaySkipped,
-    /// Entries stay valid when their transaction is recorded.
+    /// Journal entries stay valid after their transaction is committed.
     ReplayedTwice,
     /// An evicted client's transaction ends before its journal is replayed.
     SeqClosedAtMark,
-    /// A new leader gives an evicted client's locks away before its journal is replayed.
+    /// A new leader reassigns an evicted client's locks before its journal is replayed.
     LocksBeforeReplay,
-    /// A block of a journal that can't be read counts as empty.
+    /// An unreadable journal block counts as empty.
     ReadErrorEndsJournal,
-    /// An entry is taken for a client's whatever its nonce.
+    /// A journal entry is accepted without checking its nonce.
     ForeignEntryTaken,
-    /// A frozen volume is read without what its journals hold.
+    /// A snapshot mount ignores the contents of journals.
     FrozenWithoutJournals,
-    /// A mount goes on answering when its lease is over.
+    /// A client keeps answering requests after its lease has expired.
     AnswerAfterLease,
-    /// A mount takes the end of its lease for its eviction.
+    /// A client treats the expiry of its lease as an eviction.
     EvictionByLease,
-    /// A mount welcomed by the leader of a newer term goes on with the one of an older.
+    /// A client admitted in a newer term accepts the leader of an older one.
     GrantOfOldTerm,
-    /// A server that leads again goes on from what it had taken for a merge in its last term.
+    /// A re-elected server keeps the compaction state of its previous term.
     StaleTermMemory,
-    /// A number is called stable although changes made during a commit bear it.
+    /// A sequence number is reported as stable although changes made during a commit have it.
     StableTooEarly,
-    /// A numbered request that is sent again is carried out again.
+    /// A resent numbered request is executed again.
     NumberedTwice,
     /// A transaction or a loan is answered before its commit is durable.
     AnswerBeforeDurable,
-    /// What a client gives back stays among its loans.
+    /// Extents that a client returns stay in its loans.
     ReturnedStaysLent,
-    /// Runs of level 0 stand in the order in which their clients opened the transactions.
+    /// Level-0 runs are ordered by the time at which their transactions were opened.
     RunsInClientsOrder,
     /// Of two versions in level 0 a merge keeps the older one.
     OlderVersionKept,
-    /// A merge drops deletions although a deeper level has what they hide.
+    /// A merge drops tombstones although a deeper level has the items that they hide.
     DeletionsDroppedEarly,
-    /// A block of the last durable tree is written again by the commit that has freed it.
+    /// A commit overwrites a block of the last durable tree that it has just freed.
     FreedWrittenAtOnce,
-    /// Both roots of a pair stand in the same block.
+    /// Both roots of a pair are written to the same block.
     RootInPlace,
-    /// Any client that comes later proves that an evicted one is gone.
+    /// Any later client counts as confirmation that an evicted one is fenced.
     GoneWithoutProof,
-    /// A boot proves a client gone that is still heard.
+    /// A new boot with the same host ID counts as fencing a client that is still responsive.
     NamesakeProvesGone,
-    /// A fence that failed counts as proof that its client is gone.
+    /// A failed fence counts as a successful one.
     FenceFailureIsProof,
-    /// A new leader counts the silence of clients from before it listened.
+    /// A new leader starts the recovery window before it listens.
     EvictionWithoutWindow,
-    /// An answer is kept until it was sent, and not until it was acknowledged.
+    /// A reply is kept only until it is sent, not until it is acknowledged.
     AnswerKeptTillSent,
-    /// Of what a client reports to a new leader only the first batch counts.
+    /// Only the first batch of locks that a client reports to a new leader is restored.
     FirstBatchOnly,
-    /// A lock is given back although changes under it are not durable.
+    /// A lock is released although changes made under it are not durable.
     ReleaseBeforeDurable,
-    /// A lock is given back while a kernel still believes what it was told under it.
+    /// A lock is released while the kernel's cache entries under it are still valid.
     ReleaseWhileBelieved,
-    /// A kernel is told names for some time although the lock they are under is being given back.
+    /// Replies have a nonzero TTL although their lock is being revoked.
     ValidityInRevoke,
-    /// What a kernel is told holds for as long as others leave its mount the lock, also when the
-    /// mount's lease is over.
+    /// The TTL of a reply extends past the end of the client's lease.
     ValidityPastLease,
-    /// A mount that ends gives its locks back at once, though its kernel goes by what it was told.
+    /// A terminated client's locks are released before the TTLs in its kernel's cache expire.
     DeathToldAtOnce,
-    /// A lock is given back while the kernel has pages that were read under it.
+    /// A lock is released while the kernel has pages that were read under it.
     PagesOutliveLock,
-    /// Pages are read under a lock whose pages are being recalled.
+    /// Pages are read under a lock whose pages are being invalidated.
     PagesReadInRecall,
-    /// Pages that may be stored into are read under a lock that others have too.
+    /// Writable mapped pages are read under a shared lock.
     StoresUnderRead,
-    /// Who waits for a lock to read pages keeps others from writing those of the same file.
+    /// A page read that waits for a lock blocks the writeback of the same file.
     PagesWaitInFile,
-    /// Requests that wait for a lock leave no slot for writing the pages that it waits for.
+    /// Requests that wait for a lock leave no slot for the writeback that the lock waits for.
     NoSlotForPages,
-    /// No more pages are read while a recall of names waits for somebody who waits for one.
+    /// Page reads are blocked while an entry invalidation waits for a thread that needs a page.
     GraceEndsUnheard,
-    /// A block that was read ahead is used although its file's lock was away since.
+    /// A readahead block is used although its file's lock was released in the meantime.
     AheadOutlivesLock,
-    /// It is used although the mount has put zeros there since.
+    /// A readahead block is used although the client has zeroed it in the meantime.
     AheadOutlivesZeroing,
-    /// A block is written while a read of it is at the device.
+    /// A block is written while a read of it is in flight.
     WriteIntoRead,
-    /// A lock is released without waiting for the recall of cached ACLs.
+    /// A lock is released without waiting for the invalidation of cached ACLs.
     AclOutlivesLock,
     /// The mount does not record that the kernel has requested an ACL.
     AclNotRecorded,
@@ -193,11 +193,11 @@ mutants! {
     BarrierSkipped,
     /// The kernel is made to discard the first attributes that it gets under a grant.
     OnlyReplyDiscarded,
-    /// A reply that was made before a recall and is written after it keeps its TTLs.
+    /// A reply that was built before an invalidation and is written after it keeps its TTLs.
     LateReplyKeepsTtl,
-    /// A recall expires no entries.
+    /// An invalidation expires no entries.
     EntriesNotExpired,
-    /// A recall invalidates no attributes.
+    /// An invalidation skips attributes.
     AttributesNotInvalidated,
     /// The mount does not record where a rename moves a cached entry.
     RenameTargetNotRecorded,
@@ -209,11 +209,12 @@ mutants! {
     WriteKeepsPages,
     /// A page invalidation waits for a read that waits for the invalidation.
     InvalidationAwaitsBlockedRead,
-    /// A kernel goes by a name that it has moved, after the lock of where it is now was given back.
+    /// The kernel keeps a renamed entry after the lock of its new directory was released.
     MovedNameKept,
-    /// Who changes names in a directory waits for a lock while names there are to be forgotten.
+    /// A directory change waits for a lock, instead of failing with ESTALE, while that directory's
+    /// entries are being invalidated.
     StaleNotAnswered,
-    /// Who was turned back for that comes again before they are.
+    /// A request that failed with ESTALE is retried before the invalidation has finished.
     RepeatedInRecall,
     /// A CREATE that finds its name taken opens the file as if the kernel had checked it.
     CreateOpensUnchecked,
@@ -229,33 +230,33 @@ mutants! {
     BarrierOutlivesLock,
     /// A caller with unknown credentials may remove or move an inode that the kernel never saw.
     UnknownCallerTrusted,
-    /// What a reader has had pinned is used again as if it were not.
+    /// Blocks that a reader has pinned are reused.
     PinIgnored,
-    /// A leader goes on from the newest root it finds, whatever was confirmed.
+    /// A leader continues from the newest root that it finds, even if a later one was confirmed.
     LostRootIgnored,
-    /// A voter writes its block without having looked whether the volume is still there.
+    /// A voter writes its block without a device check.
     WriteWithoutLook,
-    /// A device that bears another's label is used, because the super block is still there.
+    /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
-    /// A mount goes to the leader that its device names, though it doesn't see it write there.
+    /// A client connects to the leader named on its device without seeing it write there.
     LeaderNotSeen,
-    /// A volume that is mounted as one that nobody changes is used, and that isn't noticed.
+    /// A snapshot mount does not detect that its volume is in use.
     FrozenWithoutLook,
-    /// A greeting doesn't cover which server it is for.
+    /// The greeting does not cover the server's incarnation.
     AnyServer,
-    /// Who needs space is refused although the mount is freeing some.
+    /// A request fails with ENOSPC although the client is freeing space.
     FreeingIgnored,
-    /// Who needs space is refused because others were before.
+    /// A request fails with ENOSPC because earlier requests did.
     RefusalRemembered,
-    /// A mount goes on whatever its device holds by now.
+    /// A client performs no device checks.
     MountWithoutLook,
-    /// A server records runs without having seen that they are on its device.
+    /// A server records runs without verifying that they are on its device.
     ArrivalNotSeen,
-    /// A mount gives blocks back while data are still on their way to them.
+    /// A client returns blocks while writes to them are still in flight.
     GivenBackUnwritten,
-    /// A leader decides about file locks before all mounts have said what they hold.
+    /// A leader grants file locks before all clients have reported theirs.
     FileLockInRecovery,
-    /// After a grant, the next waiter for the same bytes is not judged.
+    /// After a grant, the next waiter for the same bytes is not evaluated.
     GrantWakesNoWaiter,
     /// A waiter that leaves the queue does not wake those that were queued behind it.
     CancelWakesNoWaiter,
@@ -271,25 +272,25 @@ mutants! {
     WaiterStaysActive,
     /// A request that was woken for an inode does not wake the next one that waits for it.
     BatonDropped,
-    /// A mount doesn't tell a new leader which file locks its programs hold.
+    /// A client does not report its file locks to a new leader.
     FileLocksUnreported,
-    /// A mount that yields a file doesn't say what its programs have locked of it.
+    /// A client that yields a file does not report its locks on that file.
     FileLocksLostInYield,
-    /// What was locked through an open file stays locked when that is gone.
+    /// Locks taken through an open file survive its release.
     FileLockOutlivesOwner,
-    /// A mount that has lost its file locks lets its programs believe that they have them.
+    /// A client that has lost its file locks does not report that to their holders.
     FileLockLostQuietly,
-    /// A flock is refused at once, although its holder's end may be on its way.
+    /// A flock is refused immediately, although its holder's release may be in flight.
     FileLockRefusedEarly,
-    /// A leader that is asked who has locked a file doesn't ask the mount that decides about it.
+    /// A leader lists a file's lock holders without asking the client that manages the file.
     HoldersUnasked,
-    /// The end of an open file takes what its owner has locked through another since.
+    /// The release of an open file drops locks that its owner has since taken through another.
     ReleaseEndsLaterLocks,
-    /// A close ends before the leader has heard that its file locks are gone.
+    /// A close returns before the leader has received the release of its file locks.
     CloseUnheard,
-    /// A close waits for a leader who can't be reached to hear that its file locks are gone.
+    /// A close waits for an unreachable leader to receive the release of its file locks.
     CloseAwaitsLostLeader,
-    /// A mount that leaves believes a leader from before its own welcome that nobody was recorded.
+    /// A leaving client trusts the `vacant` flag of a term before its own admission.
     VacancyBeforeWelcome,
     /// The server lends the delete reserve for any purpose.
     GrowthUsesReserve,
@@ -318,12 +319,12 @@ mod switch {
         static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
     }
 
-    /// Makes this thread's nodes make this mistake from now on, or none.
+    /// Activates a mutant, or none, for the nodes of this thread.
     pub fn activate(mutant: Option<Mutant>) {
         ACTIVE.set(mutant);
     }
 
-    /// Whether this thread's nodes make this mistake.
+    /// Whether the mutant is active on this thread.
     #[must_use]
     pub fn is_active(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
@@ -335,7 +336,7 @@ pub use switch::activate;
 #[cfg(any(test, outrider_mutants))]
 pub use switch::is_active;
 
-/// Whether this mistake is to be made: no.
+/// Always false: this build has no mutants.
 #[cfg(not(any(test, outrider_mutants)))]
 #[must_use]
 pub const fn is_active(_: Mutant) -> bool {

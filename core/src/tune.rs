@@ -1,7 +1,7 @@
 //! Offline reconfiguration of a volume.
 //!
 //! ```text
-//!   Ballots ------------> Spare ------------> Publish -----------> Done
+//!   Records ------------> Spare ------------> Publish -----------> Done
 //!   mark fenced voters    the spare super     the super
 //!   as Stopped            block               block
 //!   flush                 flush               flush
@@ -49,27 +49,27 @@ pub enum Obstacle {
     Damaged(Slot, Corruption),
 }
 
-/// Returns the record that must be written to a slot before the change, if any. `says` is the
+/// Returns the record that must be written to a slot before the change, if any. `parsed` is the
 /// slot's parsed block, `here` a host on which no voter of this slot is running any more, and
-/// `vouched` the operator's manual fences.
+/// `fences` the operator's manual fences.
 pub fn stopped_ballot(
     slot: Slot,
-    says: Result<Option<Ballot>, Corruption>,
+    parsed: Result<Option<Ballot>, Corruption>,
     here: HostId,
-    vouched: &[Vouched],
+    fences: &[Vouched],
 ) -> Result<Option<Ballot>, Obstacle> {
-    let anyone = vouched.contains(&Vouched::Anyone);
-    let last = match says {
+    let all_fenced = fences.contains(&Vouched::Anyone);
+    let last = match parsed {
         Ok(None) => return Ok(None),
         Ok(Some(last)) => last,
-        Err(_) if anyone => return Ok(None),
+        Err(_) if all_fenced => return Ok(None),
         Err(what) => return Err(Obstacle::Damaged(slot, what)),
     };
     if last.state == State::Stopped {
         return Ok(None);
     }
-    let proven = last.host == here || vouched.contains(&Vouched::Gone(last.incarnation));
-    if !proven && !anyone {
+    let proven = last.host == here || fences.contains(&Vouched::Gone(last.incarnation));
+    if !proven && !all_fenced {
         let Ballot { incarnation, state, .. } = last;
         return Err(Obstacle::Unproven { slot, incarnation, state });
     }
@@ -91,7 +91,7 @@ pub fn forget_commits(stopped: Ballot) -> Ballot {
 pub struct Tune<'m> {
     new: Super,
     /// The records to write to quorum blocks.
-    ballots: Vec<Ballot, SLOTS>,
+    records: Vec<Ballot, SLOTS>,
     /// The index of the next request.
     next: usize,
     buffer: Option<&'m mut Block>,
@@ -110,20 +110,20 @@ enum Step {
 }
 
 impl<'m> Tune<'m> {
-    /// Carves the state machine. `ballots` are written first, and `key` is the new, random cluster
+    /// Carves the state machine. `records` are written first, and `key` is the new, random cluster
     /// key. The inner result is an error if the new configuration is invalid.
     pub fn carve(
         arena: &mut Arena<'m>,
         volume: &Super,
         changes: &Changes,
         key: [u8; 32],
-        ballots: [Option<Ballot>; SLOTS],
+        records: [Option<Ballot>; SLOTS],
     ) -> Result<Result<Tune<'m>, Corruption>, ArenaFull> {
         let buffer = arena.slice(1, |_| Block::ZERO)?.first_mut();
         let (next, in_flight, outcome) = (0, false, None);
-        let ballots = ballots.into_iter().flatten().collect();
+        let records = records.into_iter().flatten().collect();
         let new = volume.changed(changes, key);
-        Ok(new.map(|new| Tune { new, ballots, next, buffer, in_flight, outcome }))
+        Ok(new.map(|new| Tune { new, records, next, buffer, in_flight, outcome }))
     }
 
     /// Returns the result once, after the operation has ended.
@@ -138,7 +138,7 @@ impl<'m> Tune<'m> {
     }
 
     fn step_at(&self, index: usize) -> Step {
-        match index.checked_sub(self.ballots.len()) {
+        match index.checked_sub(self.records.len()) {
             None => Step::Ballot(index),
             Some(0 | 2 | 4) => Step::Flush,
             Some(1) => Step::Spare,
@@ -166,9 +166,9 @@ impl<'m> OnDevice<'m> for Tune<'m> {
         let volume = self.new.volume();
         let op = match self.step_at(self.next) {
             Step::Ballot(at) => {
-                let ballot = self.ballots[at];
-                let blkno = ballot.slot.blkno(QUORUM_BLKNO);
-                self.write(blkno, |_, block| ballot.emit(block, &volume, QUORUM_BLKNO))
+                let record = self.records[at];
+                let blkno = record.slot.blkno(QUORUM_BLKNO);
+                self.write(blkno, |_, block| record.emit(block, &volume, QUORUM_BLKNO))
             }
             Step::Spare => {
                 let blkno = spare_blkno(self.new.blocks());

@@ -1,8 +1,8 @@
-//! Holds the pages on formats in `docs/internals` against the code: every record has its table
-//! there, with the fields, the offsets and the sizes it has here, and every kind of message a row.
+//! Compares the format pages in `docs/internals` with the code. Every record must have a table with
+//! the same fields, offsets and sizes, and every message kind a row.
 //!
-//! `OUTRIDER_BLESS=1 cargo test -p outrider-core --test format_document` rewrites what follows from
-//! the code; what a field or a message means is written by hand.
+//! `OUTRIDER_BLESS=1 cargo test -p outrider-core --test format_document` regenerates the derived
+//! cells. The descriptions of fields and messages are written by hand.
 
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
@@ -20,7 +20,7 @@ fn section(structure: &Structure, document: &str) -> String {
     for field in structure.fields {
         let meaning = old.and_then(|old| old_meaning(old, field.name)).unwrap_or("?");
         writeln!(text, "| {} | {} | {} | {meaning} |", field.offset, field.bytes, field.name)
-            .expect("a string takes all");
+            .expect("writing to a string cannot fail");
     }
     text
 }
@@ -120,7 +120,7 @@ structures! { conversation:
     greeting::Welcome,
 }
 
-/// What requests and answers are made of.
+/// The structures in requests and replies.
 fn messages() -> Vec<Structure> {
     let mut all = Vec::new();
     for structure in Kind::ALL.into_iter().flat_map(Kind::records).flatten() {
@@ -132,7 +132,7 @@ fn messages() -> Vec<Structure> {
 }
 
 #[test]
-fn the_documents_say_what_the_structures_are() {
+fn documents_match_structures() {
     check("format.md", |document| sections(&fixed_blocks(), document));
     check("format-trees.md", |document| sections(&trees(), document));
     check("format-items.md", |document| sections(&items(), document));
@@ -149,7 +149,7 @@ fn the_documents_say_what_the_structures_are() {
     });
 }
 
-/// What a section is about, its text, if it is there, and what that should be.
+/// A section's name, its current text if it exists, and its expected text.
 type Section = (String, Option<String>, String);
 
 fn sections(structures: &[Structure], document: &str) -> Vec<Section> {
@@ -161,7 +161,7 @@ fn sections(structures: &[Structure], document: &str) -> Vec<Section> {
     structures.iter().map(section).collect()
 }
 
-/// The table with this head, which ends at an empty line, and what it should be.
+/// The table with this header, which ends at an empty line, and its expected text.
 fn table(name: &str, head: &str, document: &str, new: fn(&str) -> String) -> Section {
     let start = document.find(head).unwrap_or_else(|| panic!("there is a table of {name}"));
     let end = document[start..].find("\n\n").map_or(document.len(), |end| start + end + 1);
@@ -169,21 +169,21 @@ fn table(name: &str, head: &str, document: &str, new: fn(&str) -> String) -> Sec
     (name.to_owned(), Some(old.to_owned()), new(old))
 }
 
-/// The head of the table of kinds.
-const KINDS: &str = "| kind | number | asked by | at a time | of one term | request | bytes \
+/// The header of the table of kinds.
+const KINDS: &str = "| kind | number | sender | window | one term only | request | bytes \
                      | answer | bytes |\n|---|---|---|---|---|---|---|---|---|\n";
 
-/// The table of kinds, with what its rows say of requests and answers.
+/// Generates the table of kinds, keeping the descriptions from `old`.
 fn kinds(old: &str) -> String {
     let mut text = KINDS.to_owned();
     for kind in Kind::ALL {
         let name = format!("{kind:?}");
         let cells = |row: &'_ str| row.split('|').map(|cell| cell.trim().to_owned()).collect();
         let row = old.lines().map(cells).find(|row: &Vec<String>| row[1] == name);
-        let said = |cell: usize| row.as_ref().map_or("?", |row| &row[cell]);
-        let asker = match (kind.asker(), kind.is_for_guests()) {
+        let described = |cell: usize| row.as_ref().map_or("?", |row| &row[cell]);
+        let sender = match (kind.asker(), kind.is_for_guests()) {
             (Party::Client, false) => "client",
-            (Party::Client, true) => "client, guest",
+            (Party::Client, true) => "client, admin",
             (Party::Server, _) => "server",
         };
         let window = match kind.window() {
@@ -192,14 +192,19 @@ fn kinds(old: &str) -> String {
         };
         let term = if kind.is_of_one_term() { "yes" } else { "no" };
         let number = kind as u16;
-        write!(text, "| {name} | {number} | {asker} | {window} | {term} ").expect("it grows");
+        write!(text, "| {name} | {number} | {sender} | {window} | {term} ")
+            .expect("writing to a string");
         let parts = [(6, kind.request_bytes()), (8, kind.answer_bytes())];
         for ((cell, bytes), structures) in parts.into_iter().zip(kind.records()) {
             for structure in structures {
-                let named = said(cell).contains(&format!("`{}`", structure.name));
-                assert!(named || said(cell) == "?", "{name}: no word of {}", structure.name);
+                let named = described(cell).contains(&format!("`{}`", structure.name));
+                assert!(
+                    named || described(cell) == "?",
+                    "{name}: the row does not mention {}",
+                    structure.name
+                );
             }
-            write!(text, "| {} | {} ", said(cell), size(bytes)).expect("it grows");
+            write!(text, "| {} | {} ", described(cell), size(bytes)).expect("writing to a string");
         }
         text.push_str("|\n");
     }
@@ -210,7 +215,7 @@ fn size(Bytes { min, max }: Bytes) -> String {
     if min == max { max.to_string() } else { format!("{min} to {max}") }
 }
 
-/// The head of the table of errors.
+/// The header of the table of errors.
 const ERRORS: &str = "| number | means |\n|---|---|\n";
 
 /// The table of errors.
@@ -220,11 +225,11 @@ fn errors(_: &str) -> String {
     format!("{ERRORS}{}{unknown}", rows.collect::<String>())
 }
 
-/// Holds sections of a document against what they should be, or makes them so.
+/// Compares the sections of a document with their expected text, or rewrites them when blessing.
 fn check(file: &str, sections: impl Fn(&str) -> Vec<Section>) {
     let path =
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals").join(file);
-    let mut document = std::fs::read_to_string(&path).expect("the document is there");
+    let mut document = std::fs::read_to_string(&path).expect("the document exists");
     let bless = std::env::var_os("OUTRIDER_BLESS").is_some();
     let mut wrong = Vec::new();
     for (name, old, new) in sections(&document) {

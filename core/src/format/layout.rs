@@ -35,13 +35,6 @@ pub const BLOCKS_MIN: u64 = (64 << 20) / super::BLOCK_BYTES as u64;
 /// Maximum volume size, and thus the highest address plus one: 2^52 blocks (16 EiB).
 pub const BLOCKS_MAX: u64 = 1 << 52;
 
-/// The quorum block of this slot.
-#[must_use]
-pub fn quorum_blkno(slot: u8) -> BlockNo {
-    assert!(usize::from(slot) < SLOTS);
-    QUORUM_BLKNO.plus(u64::from(slot))
-}
-
 /// The address of this commit's root. Commits alternate between the two blocks of the round's pair.
 #[must_use]
 pub fn root_blkno(term: Term, commit: CommitNo) -> BlockNo {

@@ -229,7 +229,7 @@ pub const fn seq_after(seq: u64) -> u64 {
 }
 
 impl Ballot {
-    /// Writes the ballot into a block and seals it for its address.
+    /// Writes the slot record into a block and seals it for its address.
     pub fn emit(&self, block: &mut Block, volume: &Volume, base: BlockNo) {
         let endpoint = self.endpoint.unwrap_or(Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 });
         let mut record = QuorumBlock::new_zeroed();
@@ -290,7 +290,7 @@ pub fn parse(
     if record.header.seq.get() == 0 {
         return parse_blank(record);
     }
-    let ballot = Ballot {
+    let parsed = Ballot {
         slot,
         seq: record.header.seq.get(),
         state: State::parse(record.state).ok_or(Corruption::Value)?,
@@ -311,8 +311,8 @@ pub fn parse(
     if record.flags & !(LEAVING | VACANT) != 0 {
         return Err(Corruption::Value);
     }
-    check(&ballot)?;
-    Ok(Some(ballot))
+    check(&parsed)?;
+    Ok(Some(parsed))
 }
 
 fn parse_blank(record: &QuorumBlock) -> Result<Option<Ballot>, Corruption> {
@@ -325,39 +325,39 @@ fn parse_endpoint(record: &QuorumBlock) -> Option<Endpoint> {
     (at != Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 }).then_some(at)
 }
 
-/// Checks that the fields of a ballot are in range and consistent with each other.
-fn check(ballot: &Ballot) -> Result<(), Corruption> {
-    let of_slot = |term: Term| term == Term::NONE || term.slot() == ballot.slot.0;
-    if !of_slot(ballot.term) || !of_slot(ballot.held) {
+/// Checks that the fields of a slot record are in range and consistent with each other.
+fn check(parsed: &Ballot) -> Result<(), Corruption> {
+    let of_slot = |term: Term| term == Term::NONE || term.slot() == parsed.slot.0;
+    if !of_slot(parsed.term) || !of_slot(parsed.held) {
         return Err(Corruption::Mismatch);
     }
     // `highest_round` must cover the round of every term in the block.
-    let (confirmed_term, _) = ballot.confirmed;
+    let (confirmed_term, _) = parsed.confirmed;
     if Slot::new(confirmed_term.slot()).is_none() {
         return Err(Corruption::Value);
     }
-    if ballot.seq > SEQ_MAX || confirmed_term.round() > ballot.highest_round {
+    if parsed.seq > SEQ_MAX || confirmed_term.round() > parsed.highest_round {
         return Err(Corruption::Bounds);
     }
-    if ballot.term.round() > ballot.highest_round || ballot.highest_round > ROUND_MAX {
+    if parsed.term.round() > parsed.highest_round || parsed.highest_round > ROUND_MAX {
         return Err(Corruption::Bounds);
     }
-    if ballot.lease_ms == 0 || ballot.lease_ms > LEASE_MS_MAX {
+    if parsed.lease_ms == 0 || parsed.lease_ms > LEASE_MS_MAX {
         return Err(Corruption::Bounds);
     }
-    let Ballot { term, held, .. } = *ballot;
-    let terms_fit = match ballot.state {
+    let Ballot { term, held, .. } = *parsed;
+    let terms_fit = match parsed.state {
         State::Idle => term == Term::NONE && held == Term::NONE,
         State::Claiming => term > held,
         State::Elected | State::Listening | State::Resigned => term == held && held != Term::NONE,
         State::Stopped => term == held,
     };
-    let listening = ballot.state == State::Listening;
-    let endpoint_fits = match ballot.endpoint {
+    let listening = parsed.state == State::Listening;
+    let endpoint_fits = match parsed.endpoint {
         Some(at) => listening && at.port != 0,
         None => !listening,
     };
-    let vacancy_fits = !ballot.vacant || ballot.state == State::Stopped && held != Term::NONE;
+    let vacancy_fits = !parsed.vacant || parsed.state == State::Stopped && held != Term::NONE;
     if terms_fit && endpoint_fits && vacancy_fits { Ok(()) } else { Err(Corruption::Mismatch) }
 }
 

@@ -517,12 +517,12 @@ impl<'m> LockServer<'m> {
     pub fn release_ghost(&mut self, id: ClientId) {
         let Some(at) = self.client(id) else { return };
         let client = &mut self.clients[at as usize];
-        let ghost = match client.standing {
-            Standing::Ghost(ghost) => {
+        let locks = match client.standing {
+            Standing::Ghost(locks) => {
                 self.leaving += 1;
-                ghost
+                locks
             }
-            Standing::Leaving(Leaving::Evicted(ghost)) => ghost,
+            Standing::Leaving(Leaving::Evicted(locks)) => locks,
             Standing::Unused
             | Standing::Recorded
             | Standing::Recovering { .. }
@@ -530,7 +530,7 @@ impl<'m> LockServer<'m> {
             | Standing::Leaving(Leaving::Clean) => return,
         };
         client.standing = Standing::Leaving(Leaving::Clean);
-        if ghost == Ghost::Unknown {
+        if locks == Ghost::Unknown {
             self.ghosts_unknown -= 1;
             if self.ghosts_unknown == 0 && !self.is_recovering() {
                 self.phase = Phase::Resuming(0);
@@ -959,7 +959,7 @@ impl<'m> LockServer<'m> {
 
     fn leave(&mut self, id: ClientId, how: impl Fn(Ghost) -> Leaving) {
         let Some(at) = self.client(id) else { return };
-        let ghost = match self.clients[at as usize].standing {
+        let locks = match self.clients[at as usize].standing {
             Standing::Recorded | Standing::Recovering { .. } => {
                 self.unrecovered -= 1;
                 Ghost::Unknown
@@ -967,7 +967,7 @@ impl<'m> LockServer<'m> {
             Standing::Live => Ghost::Known,
             Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => return,
         };
-        let how = how(ghost);
+        let how = how(locks);
         if how == Leaving::Evicted(Ghost::Unknown) {
             self.ghosts_unknown += 1;
         }
@@ -995,7 +995,7 @@ impl<'m> LockServer<'m> {
             self.process_if_any(now, lock);
             return;
         }
-        let gone = match how {
+        let is_done = match how {
             Leaving::Clean => match client.retained.pop_front(self.by_client) {
                 Some(index) => {
                     let lock = self.entries[index as usize].lock;
@@ -1009,7 +1009,7 @@ impl<'m> LockServer<'m> {
             Leaving::Evicted(Ghost::Unknown) => false,
         };
         client.standing = match how {
-            Leaving::Evicted(ghost) if !gone => Standing::Ghost(ghost),
+            Leaving::Evicted(locks) if !is_done => Standing::Ghost(locks),
             Leaving::Evicted(_) | Leaving::Clean => Standing::Unused,
         };
         if client.standing == Standing::Unused {

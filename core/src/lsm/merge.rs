@@ -208,11 +208,6 @@ impl<'m> Merge<'m> {
         self.pool.push(block).map_err(drop).expect("more memory than a merge can hold");
     }
 
-    /// Removes an unused buffer from the pool.
-    pub fn take_block(&mut self) -> Option<&'m mut Block> {
-        self.pool.pop()
-    }
-
     /// Supplies an extent of at most one segment for the output run `run`. Shorter extents produce
     /// more runs, and inputs and outputs together cannot exceed [`CHANGE_MAX`].
     pub fn give_space(&mut self, run: RunId, extent: Extent) -> Result<(), OutputsFull> {

@@ -1,116 +1,114 @@
-//! Choosing what to merge next.
+//! The compaction picker, which selects the runs to merge next.
 //!
 //! ```text
 //!   Level(9) ... Level(1) ------------------------------------------> Level 0
 //!     | too many runs?                                                  | too many runs?
 //!     v                                                                 v
 //!   Upper ----> Lowers ----> Deeper ----> a Choice        Collect ----> Lowers, or a Choice
-//!     ^           | one is busy, or others are looked at before: the next upper
+//!     ^           | one is busy, or more candidates are due: the next upper
 //!     +-----------+
 //!
-//!   Sweep(0): Collect ---> Lowers ---> Deeper ----------------------------> a Choice
-//!                            | not worth it, or one is busy
+//!   Idle(0): Collect ----> Lowers ---> Deeper ----------------------------> a Choice
+//!                            | not worthwhile, or one is busy
 //!                            v
-//!   Sweep(1) ... Sweep(8): Below ---> Lowers ---> Deeper -----------------> a Choice
-//!                            ^          | the same: the next upper
+//!   Idle(1) ... Idle(8): IdleUpper --> Lowers ---> Deeper ----------------> a Choice
+//!                            ^          | likewise: the next upper
 //!                            +----------+
 //! ```
 //!
-//! The deepest level comes first, so that there is room below before something is merged down.
+//! The *uppers* of a compaction are its inputs from the source level, and the *lowers* those from
+//! the target level. The deepest level is considered first, so that it has room before more is
+//! merged into it.
 //!
-//! # Damaged runs
+//! # Corrupt runs
 //!
-//! A run with a block that can't be read can't be merged, and what is newer must not get below it.
-//! It can go down as it is, though, for nothing is read or written for that. So one that is in the
-//! way *sinks*: what it overlaps in the next level is merged further down, run by run, and then it
-//! moves there itself. It is in the way if it is the oldest of level 0, or if it lies below all
-//! runs of a level that are to go down. What is damaged below it sinks before it.
+//! A run with an unreadable block cannot be merged, and newer items must not get below it. It can
+//! still move down unchanged, because that needs no I/O. A corrupt run that blocks compaction
+//! therefore *sinks*: the runs that it overlaps in the next level are merged further down one by
+//! one, and then it moves into that level. It blocks compaction if it is the oldest run of level 0,
+//! or if it lies below all candidates of a level. Corrupt runs below it sink first.
 //!
 //! ```text
-//!   Lowers, or Collect ---> Sink ---> Lowers ---> Deeper ---> a Choice: a run below goes down
+//!   Lowers, or Collect ---> Sink ---> Lowers ---> Deeper ---> a Choice: a run below is merged down
 //!                            ^ |        | busy
 //!                            +-|--------+
-//!                              +--> a Choice: nothing is below, it moves
-//!                              +--> all below is busy: the level above, or a join
+//!                              +--> a Choice: nothing is below, so it moves
+//!                              +--> all below is busy: the level above, or an intra-L0 compaction
 //! ```
 //!
-//! So it comes to rest between what is older and what is newer, and all levels above it are merged
-//! as ever. It is never read, copied or given up: its good items are found, and the bad block is
-//! reported to whoever reads there.
+//! The run thus settles between older and newer items, and the levels above it are compacted as
+//! usual. It is never merged, copied or dropped: lookups find its intact items, and report the
+//! corrupt block when they reach it.
 //!
-//! # Sweeps
+//! # Idle compaction
 //!
-//! A tombstone hides what is below, and both take space until they meet. On a volume that is used
-//! they do so as levels fill up. On one that is left alone after much was deleted nothing fills up,
-//! so at rest the chooser can be asked for a *sweep*: a merge down that is worth while for what it
-//! lets go of, though no level has too many runs. It is chosen as any other, but the newest level
-//! comes first, because what hides must get to what is hidden; and it is declined unless
+//! A tombstone and the item that it hides both take space until they are merged. On a busy volume
+//! that happens as levels fill up. On a volume that is idle after many deletions no level fills up,
+//! so the picker can be asked for an *idle compaction*, which reclaims space although no level has
+//! too many runs. It is picked like any other, except that the newest level comes first, because
+//! tombstones must travel down to the items that they hide. It is declined unless
 //!
-//! * the tombstones of the uppers, times the *patience* it was asked with, are as many as all items
-//!   of the inputs; or
-//! * all inputs together are no more than [`CRUMBS`] blocks, and fewer runs may come of them.
+//! * the tombstones of the uppers, multiplied by the requested *rewrite ratio*, are at least as
+//!   many as all items of the inputs; or
+//! * the inputs have at most [`CRUMBS`] blocks in total, and merging may reduce the number of runs.
 //!
-//! So what a sweep writes is bounded by what may go: as many items for each tombstone as patience
-//! says. *Sweeps end*, whoever asks for them how often: each takes its first key at least
-//! one level down, or out of the tree; no merge takes an item up, none makes one, and there are
-//! finitely many items and levels. A volume to which nothing is written is swept a last time.
+//! An idle compaction therefore writes at most the rewrite ratio in items per tombstone. *Idle
+//! compaction terminates*, however often it is requested: each one moves its first key at least one
+//! level down or out of the tree, no merge creates an item or moves one up, and items and levels
+//! are finite. A volume that is not written eventually has none left to do.
 //!
-//! If everything was deleted, nearly all that is left are tombstones and what they hide, so every
-//! level is worth sweeping in its turn, until the tombstones meet the deepest runs and all are
-//! gone.
+//! If everything was deleted, almost all remaining items are tombstones and the items that they
+//! hide. Each level then qualifies in turn, until the tombstones reach the deepest runs and all are
+//! dropped.
 //!
 //! # Invariants
 //!
-//! * Level 0 is merged in the order of age: what goes down are its oldest runs, together, and they
-//!   end before the first that is busy or damaged. Until they are gone no other leaves the level.
-//! * They go down when the oldest [`UPPERS_DOWN_MAX`] have [`Policy::level_0_blocks`] or more,
-//!   with others up to a quarter of that. Until then small runs are *joined*: neighbours in age
-//!   become one that stays in level 0, with the order number of the newest of them, so that it is
-//!   newer than what they were newer than. Which ones, the module `join` decides. Only if none can
-//!   be, the oldest go down although they are less.
-//! * In the levels below some runs are looked at, and the one goes down for which the least must be
-//!   written again; now and then it is the turn of the run under a cursor, which goes round. The
-//!   module `turns` has the rules. Busy ones are passed over, and so are those that overlap a busy
-//!   run of the level below; when none is left, the level above has its turn.
-//! * Runs that are on top of a merge are not counted any more: they are about to leave their level.
-//! * What is chosen has at most [`LOWERS_MAX`] runs of the level below, and keeps to the
-//!   [`Bounds`]. If the keys of the uppers go on after the last of these runs, what lies there
-//!   stays in its level: the tail.
-//! * Tombstones are left out when no level below that merged into has a run between the ends of
-//!   the inputs.
+//! * Level 0 is merged down in age order: its oldest runs go together, up to the first busy or
+//!   corrupt one. No other run leaves the level before them.
+//! * They go down when the oldest [`UPPERS_DOWN_MAX`] have at least [`Policy::level_0_blocks`],
+//!   together with further runs of up to a quarter of that size. Until then, *intra-L0* compaction
+//!   merges small runs of adjacent age into one that stays in level 0. It gets the order number of
+//!   its newest input, so it is newer than everything that its inputs were newer than. The
+//!   `intra_l0` module selects the runs. Only if it finds none do the oldest runs go down although
+//!   they are smaller.
+//! * In deeper levels the picker examines several candidates and picks the one with the least
+//!   overlap to rewrite. Periodically it picks the run at a round-robin cursor instead; see the
+//!   `cursor` module. Runs that are busy, or overlap a busy run in the next level, are skipped. If
+//!   no candidate remains, the level above is considered.
+//! * The uppers of running compactions (`pending`) do not count towards their level's size.
+//! * A pick has at most [`LOWERS_MAX`] lowers and respects the [`Bounds`]. Keys of the uppers past
+//!   the last lower stay in their level; they are the *tail*.
+//! * Tombstones are dropped if no level below the target has a run within the inputs' key range.
 //!
-//! # Several merges at a time
+//! # Concurrent compactions
 //!
-//! No run is an input of two, for what is merged is busy. Let the *claim* of a merge be all keys
-//! from the least to the greatest of its inputs, up to its tail, in the level merged into: what it
-//! merges down lies there. Then, as long as it is under way,
+//! No run is an input of two compactions, because inputs are busy. Let the *claim* of a compaction
+//! be the key range of its inputs, up to its tail, in the target level. All of its output for that
+//! level lies there. While it runs:
 //!
-//! 1. *no other run of that level overlaps the claim*. All that did were taken as lowers, or lie
-//!    behind the tail. A run gets into the level from the one above, by a merge with a claim in
-//!    this same level; or as a tail of a merge into the next, within the run that this tail was of.
-//! 2. *Claims in one level are disjoint.* Level 0 has one merge down at a time: of the oldest, up
-//!    to the first that is busy. In other levels the runs on top of two merges are disjoint, and of
-//!    two lowers each overlaps one of them only, or the later merge would have met a busy run; so
-//!    all of the one merge lies before all of the other. By 1, a claim in a level is also disjoint
-//!    from the run on top of a merge from that level into the next, which is not among its lowers.
-//! 3. *Where no deeper level had a run within the claim, none gets one.* What gets into the next
-//!    level comes from a run of this one, which by 1 lies on one side of the claim, merged with
-//!    runs of the next that overlap it and are outside the claim too, so on the same side. The same
-//!    holds one level further down, where again no run within the claim is on top.
+//! 1. *No other run of that level overlaps the claim.* Those that did are lowers, or lie in the
+//!    tail's range. A run enters the level either from above, through a compaction with a claim in
+//!    this level, or as the tail of a compaction into the next level, within the range of the run
+//!    that it came from.
+//! 2. *Claims in one level are disjoint.* Level 0 has one downward compaction at a time: its oldest
+//!    runs, up to the first busy one. In other levels the uppers of two compactions are disjoint,
+//!    and each lower overlaps only one of them, or the later pick would have met a busy run. So one
+//!    compaction lies entirely before the other. By 1, a claim is also disjoint from the upper of a
+//!    compaction out of its level, which is not among its lowers.
+//! 3. *If no deeper level had a run within the claim, none gets one.* New runs of the next level
+//!    come from a run of this level, which by 1 lies on one side of the claim, merged with runs of
+//!    the next level that overlap it. Those are outside the claim too, and thus on the same side.
+//!    The same holds one level further down, where again no upper lies within the claim.
 //!
-//! By 2 the levels stay disjoint, and by 3 a tombstone that was left out has nothing to hide, even
-//! if other merges end while it is merged. A choice is finished before another is begun, so that
-//! the later always sees the earlier as busy.
+//! By 2 the runs of each level stay disjoint. By 3 a dropped tombstone has nothing to hide, even if
+//! other compactions finish in the meantime. One pick is completed before the next begins, so the
+//! later one always sees the inputs of the earlier one as busy. All of this applies to idle
+//! compactions too.
 //!
-//! A sweep is a merge like the others to all of this.
-//!
-//! A choice is made in steps, from the manifest as it is at each, and runs come and go between
-//! them. What it must not do is take a run and miss an older one that came later to where the walk
-//! had been already. So it doesn't look at runs that were recorded after the walk began; and it
-//! starts over when the count of finished merges has changed, because a tail comes with an old
-//! order.
-//!
-//! What this module deliberately doesn't know: who merges, and where space comes from.
+//! A pick is made in steps, and the manifest may change between them. The picker must not select a
+//! run while missing an older one that was added at a position that it had already scanned. It
+//! therefore ignores runs recorded after the scan began, and restarts when the count of finished
+//! compactions changes, because a tail keeps an old order number.
 
 mod cursor;
 mod intra_l0;
@@ -130,36 +128,36 @@ use cursor::{Contest, Turns, Verdict};
 use heapless::Vec;
 use intra_l0::Join;
 
-/// Most runs merged together, of one level.
+/// Maximum number of uppers.
 pub const UPPERS_MAX: usize = 24;
-/// Most runs merged down together.
+/// Maximum number of uppers in a compaction into the next level.
 pub const UPPERS_DOWN_MAX: usize = 8;
-/// Most runs of the level below that are merged with them.
+/// Maximum number of lowers.
 pub const LOWERS_MAX: usize = 8;
-/// Blocks that are merged for the sake of having fewer runs, by a sweep.
+/// Maximum input size, in blocks, of an idle compaction that only reduces the number of runs.
 pub const CRUMBS: u64 = 16;
-/// The patience with which sweeps go on until all runs are in one level, without tombstones.
+/// The rewrite ratio at which idle compaction continues until all runs are in one level, without
+/// tombstones.
 pub const EXHAUSTIVE: u64 = u64::MAX;
-/// Most blocks that a step obtains.
+/// Maximum number of blocks that a step obtains.
 pub const PINS_PER_CHOOSE: u32 = 2 * PINS_PER_READ;
 
-/// When there is something to merge.
+/// The thresholds that trigger compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
-    /// Level 0 is merged when it has as many runs. At least 1.
+    /// Level 0 is compacted when it has this many runs. At least 1.
     pub level_0_runs: u64,
-    /// Blocks of level 0 that are worth merging down together.
+    /// Target size of the level-0 input of a downward compaction, in blocks.
     pub level_0_blocks: u64,
-    /// Runs of level 0 with fewer blocks are small.
+    /// Level-0 runs with fewer blocks are eligible for intra-L0 compaction.
     pub small_blocks: u64,
-    /// Level n, from 1 on, has at most this to the nth runs. At least 2.
+    /// Level n, for n >= 1, may have `fanout` to the power n runs. At least 2.
     pub fanout: u64,
 }
 
 impl Policy {
-    /// 4 MiB of level 0 at a time, and each level eight times as large as the one above. So level 1
-    /// is what one merge takes with them, and no part of them is written again because it was too
-    /// much.
+    /// 4 MiB of level 0 at a time, and a fanout of eight. All of level 1 then fits in one
+    /// compaction with them, so no tail has to be rewritten.
     pub const STANDARD: Policy = Policy {
         level_0_runs: 8,
         level_0_blocks: 4 * SEGMENT_BLOCKS,
@@ -167,7 +165,7 @@ impl Policy {
         fanout: LOWERS_MAX as u64,
     };
 
-    /// Whether a level has more runs than it should have.
+    /// Whether any level has too many runs.
     #[must_use]
     pub fn is_due(&self, level_runs: &[u64; LEVELS]) -> bool {
         let [level_0, below @ .., _] = level_runs;
@@ -175,7 +173,7 @@ impl Policy {
             || (1..).zip(below).any(|(level, runs)| *runs > self.runs_max(level))
     }
 
-    /// Runs this level, which is not 0, may have.
+    /// Maximum number of runs in a level other than 0.
     fn runs_max(&self, level: u8) -> u64 {
         self.fanout.saturating_pow(level.into())
     }
@@ -203,25 +201,25 @@ impl Bounds {
         count <= self.runs && blocks <= self.blocks
     }
 
-    /// How many of these runs, from the first, may be uppers: they get half of the limits.
+    /// The number of leading runs that may be uppers, which get half of the limits.
     fn uppers(&self, runs: &[Run]) -> usize {
         let half = Bounds { blocks: self.blocks / 2, runs: self.runs / 2 };
         (2..=runs.len()).rev().find(|count| half.hold(runs[..*count].iter())).unwrap_or(1)
     }
 }
 
-/// What is to be merged.
+/// A picked compaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// Runs of one level. In level 0 neighbours in age.
+    /// Runs of the source level. In level 0 they are adjacent in age.
     pub uppers: Vec<Run, UPPERS_MAX>,
-    /// Runs of the level below, in the order of keys.
+    /// Runs of the target level, in key order.
     pub lowers: Vec<Run, LOWERS_MAX>,
     /// The level to merge into: that of `lowers`, or that of `uppers`.
     pub target: u8,
-    /// Keys of the uppers behind this one stay in their level.
+    /// Keys of the uppers after this one stay in their level.
     pub tail_after: Option<KeyBytes>,
-    /// Tombstones needn't be kept.
+    /// Tombstones may be dropped.
     pub drop_tombstones: bool,
 }
 
@@ -234,13 +232,13 @@ impl Choice {
         drop_tombstones: false,
     };
 
-    /// The runs that are busy from now on.
+    /// All inputs. They are busy from now on.
     pub fn runs(&self) -> impl Iterator<Item = &Run> {
         self.uppers.iter().chain(&self.lowers)
     }
 
-    /// The run as it is one level further down, if that is all there is to do: nothing is read or
-    /// written. To be [moved](move_down) by the caller.
+    /// For a trivial move, which needs no I/O, returns the run as it will be in the next level. The
+    /// caller applies it with [`move_down`].
     #[must_use]
     pub fn moved(&self) -> Option<Run> {
         let [run] = &self.uppers[..] else { return None };
@@ -249,7 +247,7 @@ impl Choice {
         (down && whole).then_some(Run { level: self.target, ..*run })
     }
 
-    /// Whether a choice that somebody else made can be merged.
+    /// Validates a compaction that another node picked.
     pub fn check(&self) -> Result<(), Corruption> {
         let Some(level) = self.uppers.first().map(|run| run.level) else {
             return Err(Corruption::Bounds);
@@ -270,8 +268,8 @@ impl Choice {
         }
     }
 
-    /// Whether these runs, which somebody else made, can be what the choice was merged to: in the
-    /// order in which they were made. What is in them can't be checked, nor where they stand.
+    /// Validates the outputs that another node reports, in the order in which they were written.
+    /// Their contents and their location on the device are not checked.
     pub fn check_outputs(&self, outputs: &[Run]) -> Result<(), Corruption> {
         if self.uppers.len() + self.lowers.len() + outputs.len() > CHANGE_MAX {
             return Err(Corruption::Bounds);
@@ -294,10 +292,10 @@ impl Choice {
         }
     }
 
-    /// From the least key of all inputs to the greatest.
+    /// The key range of all inputs.
     fn hull(&self) -> KeyRange {
         let ranges = self.runs().map(Run::range);
-        ranges.reduce(|a, b| a.hull(&b)).expect("something was chosen")
+        ranges.reduce(|a, b| a.hull(&b)).expect("a compaction has inputs")
     }
 }
 
@@ -307,32 +305,33 @@ pub fn move_down<'a>(from: &'a [Run; 1], to: &'a [Run; 1]) -> Change<'a> {
     Change { remove: from, add: to }
 }
 
-/// What has come of a step.
+/// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Chosen {
-    /// Nothing yet: step again.
+    /// Not finished; step again.
     Step,
-    /// There is a [`Chooser::choice`].
+    /// A compaction was picked; see [`Chooser::choice`].
     Choice,
-    /// There is nothing to merge now.
+    /// There is nothing to compact now.
     Nothing,
 }
 
-/// What a choice is made from.
+/// The state that the picker works from.
 #[derive(Debug, Clone, Copy)]
 pub struct Field<'a> {
-    /// The runs there are.
+    /// The manifest.
     pub manifest: &'a Manifest,
-    /// How many in each level.
+    /// Number of runs in each level.
     pub level_runs: &'a [u64; LEVELS],
-    /// Those that are being merged.
+    /// The inputs of running compactions.
     pub busy: &'a [RunId],
-    /// Those that can't be merged, because they can't be read.
+    /// Runs that cannot be merged because they are unreadable.
     pub damaged: &'a [RunId],
-    /// How many of those in each level are on top of a merge, and so about to leave it.
+    /// Number of runs in each level that are uppers of a running compaction, and thus about to
+    /// leave it.
     pub pending: &'a [u64; LEVELS],
-    /// Counts up with each change that removes runs.
+    /// Incremented by each change that removes runs.
     pub merges: u64,
     /// The order number that the next run gets when it is recorded.
     pub next_order: u64,
@@ -349,62 +348,62 @@ impl Field<'_> {
     }
 }
 
-/// A damaged run that is to go down.
+/// A corrupt run that must move down.
 #[derive(Debug, Clone, Copy)]
 struct Sinking {
     run: Run,
-    /// The level that it holds up.
+    /// The level whose compaction it blocks.
     level: u8,
-    /// The last run below it that was looked at.
+    /// The last run examined below it.
     below: Option<Run>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Level(u8),
-    /// Looking for a run of this level that isn't busy.
+    /// Searching this level for a run that is not busy.
     Upper(u8),
-    /// Going through level 0.
+    /// Scanning level 0.
     Collect,
-    /// Going through the level below the uppers.
+    /// Scanning the level below the uppers.
     Lowers,
-    /// Looking at this level, below the target, for anything older.
+    /// Checking this level, below the target, for older items.
     Deeper(u8),
     Chosen,
-    /// Looking for what lies below a damaged run.
+    /// Searching for the runs below a corrupt run.
     Sink,
-    /// Entering a level for a sweep.
+    /// Entering a level for idle compaction.
     Sweep(u8),
-    /// Looking for a run of this level that is worth sweeping.
+    /// Searching this level for a run that qualifies for idle compaction.
     Below(u8),
 }
 
-/// See the module.
+/// The compaction picker; see the module documentation.
 #[derive(Debug)]
 pub struct Chooser {
     policy: Policy,
     bounds: Bounds,
-    /// The deepest level that had runs when the choice began.
+    /// The deepest non-empty level when the pick began.
     deepest: u8,
-    /// With how much patience a sweep is looked for, if one is.
+    /// The rewrite ratio, if an idle compaction is being picked.
     sweep: Option<u64>,
-    /// Where the next upper run of each level is looked for.
+    /// The position in each level at which the search for an upper starts.
     turns: Turns,
-    /// Those that were looked at for this choice; whether one of them was taken.
+    /// The candidates examined for this pick, and whether one has been selected.
     contest: Contest,
     decided: bool,
     phase: Phase,
     merges: u64,
-    /// Where the walk goes on.
+    /// The manifest key at which the scan resumes.
     at: ManifestKey,
-    /// Runs of this level that the walk has met, and whether it began again at the least keys.
+    /// Number of runs scanned in this level, and whether the scan has wrapped around.
     met: u64,
     wrapped: bool,
-    /// Runs of level 0 from this order on came after the walk began.
+    /// Level-0 runs with this order number or a higher one were recorded after the scan began.
     order_end: u64,
-    /// The oldest runs of level 0, oldest first; and whether there are more.
+    /// The oldest runs of level 0, oldest first.
     oldest: Vec<Run, UPPERS_MAX>,
-    /// A damaged run below one that was to go down from this level.
+    /// A corrupt run below a candidate of this level.
     obstacle: Option<Run>,
     sinking: Option<Sinking>,
     choice: Choice,
@@ -418,7 +417,7 @@ fn start_of(level: u8) -> ManifestKey {
 }
 
 impl Chooser {
-    /// A chooser that begins with the least keys.
+    /// Creates a picker whose cursors start at the smallest key.
     #[must_use]
     pub fn new(policy: Policy) -> Chooser {
         assert!(policy.level_0_runs > 0 && policy.fanout > 1);
@@ -443,18 +442,18 @@ impl Chooser {
         }
     }
 
-    /// Chooses within these bounds from the next [`begin`](Self::begin) on.
+    /// Sets the bounds, effective from the next [`begin`](Self::begin).
     pub fn bound(&mut self, bounds: Bounds) {
         self.bounds = bounds;
     }
 
-    /// Chooses a sweep from the next [`begin`](Self::begin) on, with so much patience; with none,
-    /// for levels that have too many runs.
+    /// Selects idle compaction with this rewrite ratio, or normal compaction with `None`. Effective
+    /// from the next [`begin`](Self::begin).
     pub fn aim(&mut self, sweep: Option<u64>) {
         self.sweep = sweep;
     }
 
-    /// Starts to choose.
+    /// Starts a pick.
     pub fn begin(&mut self, field: &Field<'_>) {
         self.merges = field.merges;
         self.deepest = field.level_runs.iter().rposition(|runs| *runs > 0).unwrap_or(0) as u8;
@@ -468,13 +467,13 @@ impl Chooser {
         };
     }
 
-    /// What was chosen.
+    /// The picked compaction.
     #[must_use]
     pub fn choice(&self) -> &Choice {
         &self.choice
     }
 
-    /// Goes on choosing, by one entry of the manifest. Stops like any restartable function.
+    /// Advances the pick by one manifest entry. Restartable: may stop to wait for a block.
     pub fn step(
         &mut self,
         field: &Field<'_>,
@@ -547,7 +546,7 @@ impl Chooser {
         Chosen::Step
     }
 
-    /// Looks whether the next run of this level may be worth sweeping.
+    /// Checks whether the next run of this level may qualify for idle compaction.
     fn find_worth(
         &mut self,
         level: u8,
@@ -560,17 +559,17 @@ impl Chooser {
             self.phase = Phase::Sweep(level + 1);
             return Ok(());
         };
-        // Each run is looked at once: what comes in between starts the choice over.
+        // Each run is examined once: a finished compaction restarts the pick.
         self.at = manifest::key_after(&run.key()).unwrap_or(start_of(level + 1));
-        let promises =
+        let may_qualify =
             self.lets_go(&[run], &[]) || self.must_sink(level) || run.entry.blocks() < CRUMBS;
-        if promises && field.is_idle(&run) {
+        if may_qualify && field.is_idle(&run) {
             self.take_upper(level, run);
         }
         Ok(())
     }
 
-    /// Whether the tombstones of these uppers are enough for a sweep of all these runs.
+    /// Whether the uppers have enough tombstones to justify an idle compaction of all these runs.
     fn lets_go(&self, uppers: &[Run], lowers: &[Run]) -> bool {
         let tombstones = uppers.iter().map(|run| u64::from(run.entry.tombstones.get()));
         let all = uppers.iter().chain(lowers);
@@ -579,26 +578,27 @@ impl Chooser {
         tombstones.saturating_mul(self.sweep.unwrap_or(0)) >= items.max(1)
     }
 
-    /// Whether an exhaustive sweep takes the runs of this level down: they may hide older versions.
+    /// Whether exhaustive idle compaction must push this level down, because its runs may hide
+    /// older versions.
     fn must_sink(&self, level: u8) -> bool {
         self.sweep == Some(EXHAUSTIVE) && level < self.deepest.max(1)
     }
 
-    /// Whether what was chosen is worth a sweep.
+    /// Whether the current inputs qualify for idle compaction.
     fn is_worth_while(&self) -> bool {
         let Choice { uppers, lowers, .. } = &self.choice;
         let blocks: u64 = self.choice.runs().map(|run| run.entry.blocks()).sum();
-        let crumbs = blocks <= CRUMBS && uppers.len() + lowers.len() > 1;
-        self.lets_go(uppers, lowers) || crumbs || self.must_sink(self.choice.target - 1)
+        let is_tiny = blocks <= CRUMBS && uppers.len() + lowers.len() > 1;
+        self.lets_go(uppers, lowers) || is_tiny || self.must_sink(self.choice.target - 1)
     }
 
-    /// These uppers are not merged down now: goes on with others, if it need not be these.
+    /// Rejects the current uppers, and continues with other candidates if there may be any.
     fn decline(&mut self) -> Chosen {
         let level = self.choice.target - 1;
         self.phase = match (level, self.sweep) {
             _ if self.sinking.is_some() => Phase::Sink,
             (0, Some(_)) => Phase::Sweep(1),
-            // Level 0 has no other choice.
+            // Level 0 has no other candidates.
             (0, None) => match self.obstacle {
                 Some(run) => return self.sink(run, 0),
                 None => return Chosen::Nothing,
@@ -609,8 +609,8 @@ impl Chooser {
         Chosen::Step
     }
 
-    /// The lowers are chosen: goes on with the levels below, unless it is a sweep that is not worth
-    /// while, or others are to be looked at before.
+    /// Continues with the deeper levels once the lowers are complete, unless this is an idle
+    /// compaction that does not qualify, or more candidates must be examined first.
     fn end_lowers(&mut self) -> Chosen {
         let is_contest = self.choice.target > 1 && !self.decided;
         if self.sweep.is_some() && !self.is_worth_while() {
@@ -623,11 +623,11 @@ impl Chooser {
         Chosen::Step
     }
 
-    /// Whether it is this run that goes down, of those that were looked at.
+    /// Scores the current candidate. Returns true if it is selected.
     fn weigh(&mut self) -> bool {
         let level = self.choice.target - 1;
         let below = self.choice.lowers.iter().map(|run| run.entry.blocks()).sum();
-        let run = self.choice.uppers.last().expect("it was looked at");
+        let run = self.choice.uppers.last().expect("a candidate was examined");
         let verdict = self.contest.weigh(run, below);
         match verdict {
             Verdict::Next => self.phase = Phase::Upper(level),
@@ -637,7 +637,7 @@ impl Chooser {
         verdict == Verdict::Take
     }
 
-    /// There are no more to be looked at: takes the best, if there is one.
+    /// Ends the search for candidates and selects the best, if there is one.
     fn end_looking(&mut self, level: u8) {
         let Some(best) = self.contest.best().filter(|_| !self.decided) else {
             self.phase = Phase::Level(level - 1);
@@ -651,7 +651,7 @@ impl Chooser {
         self.take_upper(level, best);
     }
 
-    /// Looks at the next run of this level.
+    /// Examines the next run of this level.
     fn find_upper(
         &mut self,
         level: u8,
@@ -677,21 +677,21 @@ impl Chooser {
         Ok(())
     }
 
-    /// Goes on with what lies below this run of this level.
+    /// Makes this run the only upper, and continues with the runs below it.
     fn take_upper(&mut self, level: u8, run: Run) {
         self.choice.uppers.clear();
         self.choice.uppers.push(run).expect("there is room for one");
         self.merge_down(level);
     }
 
-    /// The uppers are chosen: goes on with the level below.
+    /// Continues with the next level once the uppers are selected.
     fn merge_down(&mut self, level: u8) {
         self.choice.lowers.clear();
         (self.choice.target, self.choice.tail_after) = (level + 1, None);
         self.phase = Phase::Lowers;
     }
 
-    /// Looks for the next run of the level below that lies between the ends of the uppers.
+    /// Searches the target level for the next run within the key range of the uppers.
     fn find_lower(
         &mut self,
         field: &Field<'_>,
@@ -700,7 +700,7 @@ impl Chooser {
     ) -> Result<Chosen, Stop> {
         let target = self.choice.target;
         let uppers = self.choice.uppers.iter().map(Run::range);
-        let hull = uppers.reduce(|a, b| a.hull(&b)).expect("chosen before");
+        let hull = uppers.reduce(|a, b| a.hull(&b)).expect("the uppers are selected");
         let last = self.choice.lowers.last();
         let found = next_lower(target, &hull, last, field, cache, pins)?;
         let Some(run) = found else { return Ok(self.end_lowers()) };
@@ -728,22 +728,22 @@ impl Chooser {
         Ok(Chosen::Step)
     }
 
-    /// A damaged run holds this level up: it is to go down.
+    /// Starts sinking a corrupt run that blocks the compaction of `level`.
     fn sink(&mut self, run: Run, level: u8) -> Chosen {
         self.sinking = Some(Sinking { run, level, below: None });
         self.phase = Phase::Sink;
         Chosen::Step
     }
 
-    /// Looks at the next run below one that sinks: it goes down first. If there is none, the other
-    /// moves.
+    /// Examines the next run below the sinking one, which must be merged down first. If there is
+    /// none, the sinking run moves.
     fn look_below(
         &mut self,
         field: &Field<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<Chosen, Stop> {
-        let Sinking { run, level, below } = self.sinking.expect("one sinks");
+        let Sinking { run, level, below } = self.sinking.expect("a run is sinking");
         let target = run.level + 1;
         if usize::from(target) >= LEVELS {
             return Ok(self.leave(level, field));
@@ -768,7 +768,8 @@ impl Chooser {
         Ok(Chosen::Step)
     }
 
-    /// What holds this level up can't sink now: goes on with what doesn't depend on it.
+    /// Continues with compactions that do not depend on the corrupt run, because it cannot sink
+    /// now.
     fn leave(&mut self, level: u8, field: &Field<'_>) -> Chosen {
         self.sinking = None;
         if level == 0 {
@@ -778,7 +779,7 @@ impl Chooser {
         Chosen::Step
     }
 
-    /// Looks whether a deeper level has anything that a tombstone might have to hide.
+    /// Checks whether a deeper level has items that a tombstone may have to hide.
     fn look_deeper(
         &mut self,
         level: u8,
@@ -800,7 +801,7 @@ impl Chooser {
         Ok(Chosen::Choice)
     }
 
-    /// Notes the next run of level 0, if it is one of the oldest.
+    /// Adds the next run of level 0 to `oldest` if it is old enough.
     fn collect(
         &mut self,
         field: &Field<'_>,
@@ -836,14 +837,14 @@ impl Chooser {
             }
             return Chosen::Step;
         }
-        let damaged = self.oldest.get(ready).filter(|run| field.is_damaged(run)).copied();
-        if let Some(run) = damaged.filter(|_| ready == 0) {
+        let corrupt = self.oldest.get(ready).filter(|run| field.is_damaged(run)).copied();
+        if let Some(run) = corrupt.filter(|_| ready == 0) {
             return self.sink(run, 0);
         }
         let enough = self.enough(&self.oldest[..ready.min(UPPERS_DOWN_MAX)]);
-        // What is older than a damaged run makes way for it.
+        // Runs older than a corrupt run must go down first, however small they are.
         if enough.is_none()
-            && damaged.is_none()
+            && corrupt.is_none()
             && let Some(chosen) = self.join(field)
         {
             return chosen;
@@ -855,15 +856,14 @@ impl Chooser {
         Chosen::Step
     }
 
-    /// Takes up to so many of the oldest runs of level 0 down.
+    /// Selects up to `count` of the oldest runs of level 0 for a downward compaction.
     fn merge_oldest(&mut self, count: usize) {
         self.choose_aged(0, self.bounds.uppers(&self.oldest[..count]));
         self.merge_down(0);
     }
 
-    /// How many of these runs are worth merging down together: as many as have
-    /// [`Policy::level_0_blocks`], and then up to a quarter more, for what lies below them is the
-    /// same.
+    /// The number of these runs to merge down together: enough to reach [`Policy::level_0_blocks`],
+    /// plus up to a quarter more, because they overlap the same lowers.
     fn enough(&self, oldest: &[Run]) -> Option<usize> {
         let (least, mut blocks, mut enough) = (self.policy.level_0_blocks, 0, None);
         for (count, run) in (1..).zip(oldest) {
@@ -875,7 +875,7 @@ impl Chooser {
         enough
     }
 
-    /// Chooses runs of level 0 to be joined, if there are such.
+    /// Picks an intra-L0 compaction, if one is possible.
     fn join(&mut self, field: &Field<'_>) -> Option<Chosen> {
         let Join { from, count, .. } =
             intra_l0::find(&self.oldest, &self.policy, |run| field.is_idle(run))?;
@@ -889,9 +889,9 @@ impl Chooser {
         Some(Chosen::Choice)
     }
 
-    /// Chooses so many of the oldest, from this one on. Fewer if that would take apart runs of one
-    /// order, unless all are: what is made of them gets that order, and could not be told from
-    /// those left, which are newer than the rest of it.
+    /// Selects `count` of the oldest runs, starting at `from`. Selects fewer if that would split
+    /// the runs of one order number, unless every count would. The output inherits that number, and
+    /// would be indistinguishable from the remaining runs, which are newer than its other inputs.
     fn choose_aged(&mut self, from: usize, count: usize) {
         let whole = (1..=count).rev().find(|count| !intra_l0::splits(&self.oldest, from + count));
         let runs = &self.oldest[from..][..whole.unwrap_or(count)];
@@ -900,7 +900,7 @@ impl Chooser {
     }
 }
 
-/// The next run of a level, behind this one if there was one, that lies between these ends.
+/// The next run of a level after `last`, or the first one, that overlaps `hull`.
 fn next_lower(
     level: u8,
     hull: &KeyRange,

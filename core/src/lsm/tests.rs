@@ -70,9 +70,9 @@ pub(crate) struct Shared {
     /// Size in blocks of the output extents given to merges.
     pub(crate) segment: Cell<u64>,
     choosing: Cell<bool>,
-    /// If set, the next pick is an idle compaction with this `patience`.
-    sweep: Cell<Option<u64>>,
-    pub(crate) chooser: RefCell<Chooser>,
+    /// If set, the next pick is an idle compaction with this `rewrite_ratio`.
+    idle_ratio: Cell<Option<u64>>,
+    pub(crate) picker: RefCell<Chooser>,
     pub(crate) merges: Cell<u64>,
     merged_items: Cell<u64>,
     moves: Cell<u64>,
@@ -231,15 +231,22 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                     let (level_runs, merges) = (&world.level_runs, shared.merges.get());
                     let (manifest, busy, next_order) = (&manifest, &busy[..], world.next_order);
                     let pending = &[0; LEVELS];
-                    let damaged = &[][..];
-                    let field =
-                        Field { manifest, level_runs, busy, damaged, pending, merges, next_order };
-                    let mut chooser = shared.chooser.borrow_mut();
+                    let corrupt = &[][..];
+                    let field = Field {
+                        manifest,
+                        level_runs,
+                        busy,
+                        damaged: corrupt,
+                        pending,
+                        merges,
+                        next_order,
+                    };
+                    let mut picker = shared.picker.borrow_mut();
                     if !core::mem::replace(&mut started, true) {
-                        chooser.aim(shared.sweep.get());
-                        chooser.begin(&field);
+                        picker.aim(shared.idle_ratio.get());
+                        picker.begin(&field);
                     }
-                    match chooser.step(&field, cache, pins)? {
+                    match picker.step(&field, cache, pins)? {
                         Chosen::Step => continue,
                         Chosen::Nothing => {
                             shared.choosing.set(false);
@@ -247,8 +254,8 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                         }
                         Chosen::Choice => {}
                     }
-                    choice = Some(chooser.choice().clone());
-                    stage = start(chooser.choice(), &mut merge, &shared);
+                    choice = Some(picker.choice().clone());
+                    stage = start(picker.choice(), &mut merge, &shared);
                 }
                 Stage::Moving(ref runs) => {
                     let (from, to) = ([runs.0], [runs.1]);
@@ -357,8 +364,8 @@ impl Shared {
             busy: RefCell::default(),
             segment: Cell::new(SEGMENT_BLOCKS),
             choosing: Cell::default(),
-            sweep: Cell::default(),
-            chooser: RefCell::new(Chooser::new(Policy::STANDARD)),
+            idle_ratio: Cell::default(),
+            picker: RefCell::new(Chooser::new(Policy::STANDARD)),
             merges: Cell::default(),
             merged_items: Cell::default(),
             moves: Cell::default(),
@@ -673,7 +680,7 @@ fn run_random_history(seed: u64, totals: &mut Totals) {
     let mut rng = Rng(!seed);
     let value_max = [0, 60, 512, 512][rng.below(4) as usize];
     story.shared.segment.set([3, 4, 5, 9, SEGMENT_BLOCKS][rng.below(5) as usize]);
-    *story.shared.chooser.borrow_mut() = Chooser::new(random_policy(&mut rng));
+    *story.shared.picker.borrow_mut() = Chooser::new(random_policy(&mut rng));
     let items_max = [4, 20, 60][rng.below(3) as usize];
     let (records, merges) = (2 + rng.below(4), 2 + rng.below(12));
     for _ in 0..150 + rng.below(200) {
@@ -682,8 +689,8 @@ fn run_random_history(seed: u64, totals: &mut Totals) {
             story.record(items);
             totals.runs += 1;
         } else if rng.one_in(merges) {
-            let sweep = rng.one_in(4).then(|| 1 + rng.below(64));
-            story.shared.sweep.set(sweep);
+            let idle_ratio = rng.one_in(4).then(|| 1 + rng.below(64));
+            story.shared.idle_ratio.set(idle_ratio);
             let op = compact(story.shared.clone(), Rng(rng.next()));
             story.run(op);
         } else {
@@ -780,7 +787,7 @@ fn wide_run_is_compacted_in_parts() {
     let mut story = Story::new(2, CHANGE_MAX as u32);
     // Level 1 gets more runs than one compaction can take.
     let policy = Policy { level_0_runs: 1, fanout: 10, ..Policy::STANDARD };
-    *story.shared.chooser.borrow_mut() = Chooser::new(policy);
+    *story.shared.picker.borrow_mut() = Chooser::new(policy);
     story.shared.segment.set(5);
     let mut rng = Rng(2);
     for byte in 0..6 {
@@ -818,7 +825,7 @@ fn deleting_all_keys_empties_deeper_levels() {
 #[test]
 fn compaction_output_shrinks_after_mass_deletion() {
     let mut story = Story::new(6, CHANGE_MAX as u32);
-    *story.shared.chooser.borrow_mut() =
+    *story.shared.picker.borrow_mut() =
         Chooser::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
     let much = 2 * u64::from(FILTER_ITEMS);
     let inode = |n| KeyBytes::from(Key::inode(Ino(n)));
@@ -1044,17 +1051,18 @@ fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
 }
 
 fn choose_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
-    let mut chooser = Chooser::new(Policy::STANDARD);
+    let mut picker = Chooser::new(Policy::STANDARD);
     let mut started = false;
     Box::new(move |_, cache, pins| {
         let (manifest, level_runs) = (&manifest, &level_runs);
         let (busy, pending) = (&[][..], &[0; LEVELS]);
-        let (damaged, merges, next_order) = (&[][..], 0, u64::MAX);
-        let field = Field { manifest, level_runs, busy, damaged, pending, merges, next_order };
+        let (corrupt, merges, next_order) = (&[][..], 0, u64::MAX);
+        let field =
+            Field { manifest, level_runs, busy, damaged: corrupt, pending, merges, next_order };
         if !core::mem::replace(&mut started, true) {
-            chooser.begin(&field);
+            picker.begin(&field);
         }
-        while chooser.step(&field, cache, pins)? == Chosen::Step {}
+        while picker.step(&field, cache, pins)? == Chosen::Step {}
         Ok(())
     })
 }

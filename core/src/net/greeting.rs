@@ -12,8 +12,8 @@
 //! has not read.
 //!
 //! ```text
-//!   Asker:     ask -> Hello    on_challenge -> Proof     on_welcome -> Admitted
-//!   Answerer:  on_hello -> Challenge    on_proof    welcome -> Welcome, Seeds
+//!   Initiator: hello -> Hello    on_challenge -> Proof     on_welcome -> Admitted
+//!   Responder: on_hello -> Challenge    on_proof    welcome -> Welcome, Seeds
 //! ```
 //!
 //! # Invariants

@@ -71,7 +71,7 @@ pub struct TooMany;
 /// An event of a server's session table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerSessionsEvent {
-    /// A peer has authenticated and is waiting for `admit`, `admit_guest`, `answer_knock` or
+    /// A peer has authenticated and is waiting for `admit`, `admit_admin`, `answer_probe` or
     /// `refuse`.
     Greeted(StreamId, Greeting),
     /// A client's session is now connected.

@@ -12,9 +12,9 @@
 //!
 //! * `received` is the sequence number of the last message taken. Only message `received + 1` can
 //!   be taken. A lower number is a duplicate, and a higher one is a protocol violation.
-//! * `acked <= sent <= sent_max <= log.last`. These are the last message acknowledged by the peer,
-//!   the last sent on this connection or known to be taken, the last sent on any connection, and
-//!   the last queued.
+//! * `acked <= sent <= sent_max <= queue.last`. These are the last message acknowledged by the
+//!   peer, the last sent on this connection or known to be taken, the last sent on any connection,
+//!   and the last queued.
 //! * All messages up to [`ack`](Session::ack) are recorded. A message recorded out of order is not
 //!   acknowledged until the earlier ones are recorded.
 //! * The window holds at most `asks_max` requests of the shared kinds and one of each other kind. A

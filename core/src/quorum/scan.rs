@@ -45,7 +45,7 @@ impl Sight {
     #[must_use]
     pub fn ballot(&self) -> Option<&Ballot> {
         match self {
-            Sight::Valid(ballot) => Some(ballot),
+            Sight::Valid(record) => Some(record),
             Sight::Unread | Sight::Blank | Sight::Invalid(_) | Sight::Unreadable(_) => None,
         }
     }
@@ -70,7 +70,7 @@ enum Fingerprint {
 
 #[derive(Debug, Clone, Copy)]
 struct Seen {
-    sight: Sight,
+    view: Sight,
     /// The fingerprint from the last successful read, and the completion time of the first read
     /// that returned it.
     fingerprint: Option<(Fingerprint, Instant)>,
@@ -122,7 +122,7 @@ impl<'m> Scan<'m> {
             timeout: timing.scan_timeout(),
             tag_base,
             blocks: blocks.0,
-            seen: [Seen { sight: Sight::Unread, fingerprint: None }; SLOTS],
+            seen: [Seen { view: Sight::Unread, fingerprint: None }; SLOTS],
             left: Slots::NONE,
             number: 0,
             began: Instant::default(),
@@ -150,7 +150,7 @@ impl<'m> Scan<'m> {
     }
 
     pub(super) fn sight(&self, slot: Slot) -> &Sight {
-        &self.seen[slot.index()].sight
+        &self.seen[slot.index()].view
     }
 
     pub(super) fn begin(&mut self, now: Instant) {
@@ -179,12 +179,12 @@ impl<'m> Scan<'m> {
         let slot = Slot::ALL[(done.tag.0 - self.tag_base) as usize];
         let is_late = !self.left.contains(slot);
         self.left = self.left.without(slot);
-        let (sight, fingerprint) = match done.result {
+        let (view, fingerprint) = match done.result {
             Ok(()) => self.classify(block, slot),
             Err(error) => (Sight::Unreadable(error), None),
         };
         let seen = &mut self.seen[slot.index()];
-        seen.sight = sight;
+        seen.view = view;
         if let Some(fingerprint) = fingerprint
             && (is_late || seen.fingerprint.is_none_or(|(old, _)| old != fingerprint))
         {
@@ -198,7 +198,7 @@ impl<'m> Scan<'m> {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let is_awaited = |slot: &Slot| {
             let seen = self.sight(*slot).ballot();
-            let is_used = seen.is_some_and(|ballot| ballot.state != State::Stopped);
+            let is_used = seen.is_some_and(|record| record.state != State::Stopped);
             self.left.contains(*slot) && (self.voters.contains(*slot) || is_used)
         };
         let is_over = self.is_idle() || Slot::ALL.iter().any(is_awaited);
@@ -210,7 +210,7 @@ impl<'m> Scan<'m> {
         let is_due = self.deadline().is_some_and(|at| at <= now);
         if is_due {
             for slot in Slot::ALL.into_iter().filter(|slot| self.left.contains(*slot)) {
-                self.seen[slot.index()].sight = Sight::Unreadable(IoError::Device);
+                self.seen[slot.index()].view = Sight::Unreadable(IoError::Device);
             }
             self.left = Slots::NONE;
         }
@@ -220,8 +220,8 @@ impl<'m> Scan<'m> {
     fn classify(&self, block: &Block, slot: Slot) -> (Sight, Option<Fingerprint>) {
         match parse(block, &self.volume, self.base, slot) {
             Ok(None) => (Sight::Blank, Some(Fingerprint::Blank)),
-            Ok(Some(ballot)) => {
-                (Sight::Valid(ballot), Some(Fingerprint::Version(ballot.seq, ballot.incarnation)))
+            Ok(Some(record)) => {
+                (Sight::Valid(record), Some(Fingerprint::Version(record.seq, record.incarnation)))
             }
             Err(what) => (Sight::Invalid(what), Some(Fingerprint::Checksum(crc32c(&block.0)))),
         }
@@ -244,7 +244,7 @@ impl<'m> Scan<'m> {
     /// of its voter.
     pub(super) fn quiet_at(&self, slot: Slot, timing: &Timing) -> Option<Instant> {
         let lease_ms = match self.sight(slot) {
-            Sight::Valid(ballot) => ballot.lease_ms,
+            Sight::Valid(record) => record.lease_ms,
             // The lease in a corrupt block is unknown.
             Sight::Invalid(_) => LEASE_MS_MAX,
             Sight::Unread | Sight::Blank | Sight::Unreadable(_) => 0,

@@ -3,7 +3,7 @@
 
 extern crate std;
 
-mod damage;
+mod corruption;
 mod random;
 mod scripted;
 mod sim;

@@ -486,7 +486,7 @@ impl<'m> Voter<'m> {
             Phase::Claiming { term }
             | Phase::Verifying { term, .. }
             | Phase::Taking { term, .. } => Role::Standing(*term),
-            Phase::Leading(office) => Role::Leading(office.term),
+            Phase::Leading(leader) => Role::Leading(leader.term),
             Phase::Draining { term, .. } | Phase::Resigning { term } => Role::Draining(*term),
             Phase::Stopping { .. } => Role::Stopping,
             Phase::Ended(None) => Role::Stopped,
@@ -498,14 +498,14 @@ impl<'m> Voter<'m> {
     /// data it has read. Call this before each submission and after each completion.
     #[must_use]
     pub fn may_act(&self, now: Instant) -> bool {
-        self.office().is_some_and(|office| now < office.lease_end)
+        self.office().is_some_and(|leader| now < leader.lease_end)
     }
 
     /// Returns the lease expiry that [`may_act`](Self::may_act) checks, or `None` if the voter is
     /// not leading.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
-        self.office().map(|office| office.lease_end)
+        self.office().map(|leader| leader.lease_end)
     }
 
     /// Returns the most recent device problem, unless it has cleared.
@@ -524,7 +524,7 @@ impl<'m> Voter<'m> {
     /// and so could take over from this one.
     #[must_use]
     pub fn has_successor(&self) -> bool {
-        self.others().any(|ballot| self.is_live(ballot) && !ballot.leaving)
+        self.others().any(|record| self.is_live(record) && !record.leaving)
     }
 
     /// Sets or clears the flag that announces that this voter is about to release its slot. See
@@ -591,8 +591,8 @@ impl<'m> Voter<'m> {
     /// Records the endpoint at which the leader now accepts connections. Ignored unless the voter
     /// is leading.
     pub fn accepting(&mut self, at: Endpoint) {
-        if let Phase::Leading(office) = &mut self.phase {
-            office.endpoint = Some(at);
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.endpoint = Some(at);
         }
     }
 
@@ -602,8 +602,8 @@ impl<'m> Voter<'m> {
     pub fn check_claims(&mut self, now: Instant, token: CheckToken) {
         let scan = self.scan.number() + 1;
         let blindly = is_active(Mutant::AnswerBeforeReread);
-        if let Phase::Leading(office) = &mut self.phase {
-            office.check = Some(if blindly {
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.check = Some(if blindly {
                 Check::Clear(token)
             } else {
                 Check::Waiting { token, scan, at: now }
@@ -616,8 +616,8 @@ impl<'m> Voter<'m> {
     /// be later than `by`.
     pub fn outranked(&mut self, now: Instant, by: Term) {
         self.highest_round = self.highest_round.max(by.round().min(ROUND_MAX));
-        if let Phase::Leading(office) = &self.phase
-            && by >= office.term
+        if let Phase::Leading(leader) = &self.phase
+            && by >= leader.term
         {
             self.depose(now, Loss::Outranked(by));
         }
@@ -711,10 +711,10 @@ impl<'m> Voter<'m> {
         if let Some(notice) = self.notices.pop_front() {
             return Some(notice);
         }
-        if let Phase::Leading(office) = &mut self.phase
-            && let Some(Check::Clear(token)) = office.check
+        if let Phase::Leading(leader) = &mut self.phase
+            && let Some(Check::Clear(token)) = leader.check
         {
-            office.check = None;
+            leader.check = None;
             return Some(Notice::ClaimsClear(token));
         }
         None
@@ -740,7 +740,7 @@ impl<'m> Voter<'m> {
     /// [`poll_notice`](Self::poll_notice) must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let lease_end = self.office().map(|office| office.lease_end);
+        let lease_end = self.office().map(|leader| leader.lease_end);
         let write = match self.writing {
             Writing::Idle => self.write_due(),
             Writing::FlushDue(_) => Some(Instant::default()),
@@ -773,6 +773,6 @@ impl<'m> Voter<'m> {
     }
 
     fn office(&self) -> Option<&Office> {
-        if let Phase::Leading(office) = &self.phase { Some(office) } else { None }
+        if let Phase::Leading(leader) = &self.phase { Some(leader) } else { None }
     }
 }

@@ -145,8 +145,8 @@ impl<'m> Watcher<'m> {
             let lease_ms = match self.scan.sight(slot) {
                 Sight::Unread => return false,
                 Sight::Blank | Sight::Unreadable(_) => return true,
-                Sight::Valid(ballot) if ballot.state == State::Stopped => return true,
-                Sight::Valid(ballot) => ballot.lease_ms,
+                Sight::Valid(record) if record.state == State::Stopped => return true,
+                Sight::Valid(record) => record.lease_ms,
                 Sight::Invalid(_) => self.timing.lease_ms,
             };
             let quiet = self.timing.window(lease_ms).min(timeout);
@@ -171,7 +171,7 @@ impl<'m> Watcher<'m> {
     fn version(&self, slot: Slot) -> Option<Version> {
         match self.scan.sight(slot) {
             Sight::Blank => Some(None),
-            Sight::Valid(ballot) => Some(Some((ballot.seq, ballot.incarnation))),
+            Sight::Valid(record) => Some(Some((record.seq, record.incarnation))),
             Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => None,
         }
     }
@@ -188,8 +188,8 @@ impl<'m> Watcher<'m> {
     /// `docs/internals/proofs-sessions.md`.
     #[must_use]
     pub fn is_vacated(&self, since: Term) -> bool {
-        let mut ballots = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
-        ballots.any(|ballot| ballot.vacant && ballot.held >= since)
+        let mut records = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
+        records.any(|record| record.vacant && record.held >= since)
     }
 
     /// Handles the completion of one of the watcher's requests.
@@ -244,8 +244,8 @@ impl<'m> Watcher<'m> {
     }
 
     fn newest(&self) -> Option<Leader> {
-        let ballots = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
-        let newest = ballots.max_by_key(|ballot| ballot.held)?;
+        let records = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
+        let newest = records.max_by_key(|record| record.held)?;
         match newest.state {
             State::Listening => {
                 let Ballot { held: term, seq, incarnation, .. } = *newest;

@@ -76,17 +76,17 @@ fn changes() -> Changes {
     Changes { voters: Some(voters), lease_ms: Some(200), ..Changes::default() }
 }
 
-fn says(disk: &BTreeMap<u64, Block>, volume: &Super, slot: Slot) -> Option<Ballot> {
+fn parsed(disk: &BTreeMap<u64, Block>, volume: &Super, slot: Slot) -> Option<Ballot> {
     parse(&disk[&slot.blkno(QUORUM_BLKNO).0], &volume.volume(), QUORUM_BLKNO, slot).unwrap()
 }
 
 fn tune(volume: &Super, disk: &BTreeMap<u64, Block>) -> Tune<'static> {
     let slot = Slot::new(2).unwrap();
-    let last = Ok(says(disk, volume, slot));
+    let last = Ok(parsed(disk, volume, slot));
     let gone = [Vouched::Gone(Incarnation([3; 16]))];
-    let mut ballots = [None; SLOTS];
-    ballots[2] = stopped_ballot(slot, last, HERE, &gone).unwrap();
-    carve(|arena| Tune::carve(arena, volume, &changes(), KEY, ballots)).unwrap()
+    let mut records = [None; SLOTS];
+    records[2] = stopped_ballot(slot, last, HERE, &gone).unwrap();
+    carve(|arena| Tune::carve(arena, volume, &changes(), KEY, records)).unwrap()
 }
 
 /// Records the change's writes (`Some`) and flushes (`None`).
@@ -121,7 +121,7 @@ fn assert_consistent(volume: &Super, new: &Super, disk: &BTreeMap<u64, Block>) -
     assert!(same(&found, volume) || same(&found, new));
     assert!(same(&spare, volume) || same(&spare, new));
     assert!(spare.generation() >= found.generation(), "the spare is older");
-    let last = says(disk, volume, Slot::new(2).unwrap()).unwrap();
+    let last = parsed(disk, volume, Slot::new(2).unwrap()).unwrap();
     let is_new = same(&found, new);
     assert!(!is_new || last.state == State::Stopped, "a claim is left behind");
     assert_eq!((last.held, last.highest_round), (Term::new(4, 2), 9));
@@ -199,8 +199,8 @@ fn voter_without_clean_shutdown_must_be_fenced() {
         let unproven = Err(Obstacle::Unproven { slot, incarnation, state });
         assert_eq!(stopped_ballot(slot, Ok(Some(last)), HERE, &[]), unproven);
         assert_eq!(stopped_ballot(slot, Ok(Some(last)), HERE, &other), unproven);
-        for (here, vouched) in [(ELSEWHERE, &[][..]), (HERE, &gone), (HERE, &[Vouched::Anyone])] {
-            let new = stopped_ballot(slot, Ok(Some(last)), here, vouched).unwrap().unwrap();
+        for (here, fences) in [(ELSEWHERE, &[][..]), (HERE, &gone), (HERE, &[Vouched::Anyone])] {
+            let new = stopped_ballot(slot, Ok(Some(last)), here, fences).unwrap().unwrap();
             assert_eq!((new.state, new.seq), (State::Stopped, 18));
             let (mut block, volume) = (Block::ZERO, Super::new(&identity()).unwrap().volume());
             new.emit(&mut block, &volume, QUORUM_BLKNO);
@@ -209,10 +209,10 @@ fn voter_without_clean_shutdown_must_be_fenced() {
     }
     let stopped = ballot(slot, State::Stopped, ELSEWHERE);
     assert_eq!(stopped_ballot(slot, Ok(Some(stopped)), HERE, &[]), Ok(None));
-    let damaged = Err(Corruption::Checksum);
+    let corrupt = Err(Corruption::Checksum);
     let obstacle = Err(Obstacle::Damaged(slot, Corruption::Checksum));
-    assert_eq!(stopped_ballot(slot, damaged, ELSEWHERE, &gone), obstacle);
-    assert_eq!(stopped_ballot(slot, damaged, HERE, &[Vouched::Anyone]), Ok(None));
+    assert_eq!(stopped_ballot(slot, corrupt, ELSEWHERE, &gone), obstacle);
+    assert_eq!(stopped_ballot(slot, corrupt, HERE, &[Vouched::Anyone]), Ok(None));
 }
 
 /// A record that follows one with the maximum sequence number is still valid.

@@ -15,9 +15,9 @@ fn at(text: &str) -> Endpoint {
     text.parse::<core::net::SocketAddr>().unwrap().into()
 }
 
-/// The ballots of `golden.txt`, by name.
-fn golden_ballot(name: &str) -> Option<Ballot> {
-    let ballot = Ballot {
+/// The slot records of `golden.txt`, by name.
+fn golden_record(name: &str) -> Option<Ballot> {
+    let parsed = Ballot {
         slot: Slot(2),
         seq: 41,
         state: State::Listening,
@@ -37,32 +37,32 @@ fn golden_ballot(name: &str) -> Option<Ballot> {
     };
     Some(match name {
         "blank" => return None,
-        "listening" => ballot,
+        "listening" => parsed,
         "claiming" => Ballot {
             state: State::Claiming,
             term: Term::new(12, 2),
             highest_round: 12,
             endpoint: None,
-            ..ballot
+            ..parsed
         },
         "idle" => Ballot {
             state: State::Idle,
             term: Term::NONE,
             held: Term::NONE,
             endpoint: None,
-            ..ballot
+            ..parsed
         },
-        "leaving" => Ballot { leaving: true, ..ballot },
-        "stopped" => Ballot { state: State::Stopped, endpoint: None, ..ballot },
-        "vacant" => Ballot { state: State::Stopped, endpoint: None, vacant: true, ..ballot },
-        _ => panic!("no ballot called {name}"),
+        "leaving" => Ballot { leaving: true, ..parsed },
+        "stopped" => Ballot { state: State::Stopped, endpoint: None, ..parsed },
+        "vacant" => Ballot { state: State::Stopped, endpoint: None, vacant: true, ..parsed },
+        _ => panic!("no golden record called {name}"),
     })
 }
 
-fn emitted(ballot: Option<&Ballot>, slot: Slot) -> Block {
+fn emitted(parsed: Option<&Ballot>, slot: Slot) -> Block {
     let mut block = Block([0xee; BLOCK_BYTES]);
-    match ballot {
-        Some(ballot) => ballot.emit(&mut block, &VOLUME, BASE),
+    match parsed {
+        Some(parsed) => parsed.emit(&mut block, &VOLUME, BASE),
         None => emit_blank(&mut block, &VOLUME, BASE, slot),
     }
     block
@@ -79,9 +79,9 @@ fn golden_blocks_decode_and_encode() {
         for (index, pair) in hex.as_bytes().chunks(2).enumerate() {
             block.0[index] = u8::from_str_radix(core::str::from_utf8(pair).unwrap(), 16).unwrap();
         }
-        let ballot = golden_ballot(name);
-        assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Ok(ballot), "{name}");
-        let again = emitted(ballot.as_ref(), Slot(2));
+        let parsed = golden_record(name);
+        assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Ok(parsed), "{name}");
+        let again = emitted(parsed.as_ref(), Slot(2));
         let end = again.0.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let hex_again: String = again.0[..end].iter().map(|b| std::format!("{b:02x}")).collect();
         assert_eq!(hex, hex_again, "{name}");
@@ -93,16 +93,16 @@ fn golden_blocks_decode_and_encode() {
 
 #[test]
 fn versions_differ_only_in_first_sector() {
-    let old = emitted(golden_ballot("listening").as_ref(), Slot(2));
-    let new = emitted(golden_ballot("claiming").as_ref(), Slot(2));
+    let old = emitted(golden_record("listening").as_ref(), Slot(2));
+    let new = emitted(golden_record("claiming").as_ref(), Slot(2));
     assert_eq!(QuorumBlock::FIELDS.iter().map(|field| field.bytes).sum::<usize>(), 512);
     assert_eq!(old.0[512..], new.0[512..]);
     assert_ne!(old.0[..512], new.0[..512]);
 }
 
 #[test]
-fn a_ballot_of_another_slot_or_volume_is_refused() {
-    let block = emitted(golden_ballot("idle").as_ref(), Slot(2));
+fn record_of_another_slot_or_volume_is_rejected() {
+    let block = emitted(golden_record("idle").as_ref(), Slot(2));
     assert_eq!(parse(&block, &VOLUME, BASE, Slot(3)), Err(Corruption::Misdirected));
     let other = Volume { fsid: 1, ..VOLUME };
     assert_eq!(parse(&block, &other, BASE, Slot(2)), Err(Corruption::Volume));
@@ -113,9 +113,9 @@ fn a_ballot_of_another_slot_or_volume_is_refused() {
 
 #[test]
 fn each_invalid_field_has_its_error() {
-    let listening = golden_ballot("listening").unwrap();
-    let claiming = golden_ballot("claiming").unwrap();
-    let vacant = golden_ballot("vacant").unwrap();
+    let listening = golden_record("listening").unwrap();
+    let claiming = golden_record("claiming").unwrap();
+    let vacant = golden_record("vacant").unwrap();
     let cases = [
         (Ballot { held: Term::new(8, 2), ..listening }, Corruption::Mismatch),
         (Ballot { endpoint: None, ..listening }, Corruption::Mismatch),
@@ -135,9 +135,9 @@ fn each_invalid_field_has_its_error() {
         (Ballot { seq: SEQ_MAX + 1, ..listening }, Corruption::Bounds),
         (Ballot { seq: u64::MAX, ..listening }, Corruption::Bounds),
     ];
-    for (ballot, why) in cases {
-        let block = emitted(Some(&ballot), Slot(2));
-        assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Err(why), "{ballot:?}");
+    for (parsed, why) in cases {
+        let block = emitted(Some(&parsed), Slot(2));
+        assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Err(why), "{parsed:?}");
     }
     for (at, why) in [
         (146, Corruption::Value),
@@ -158,12 +158,12 @@ fn each_invalid_field_has_its_error() {
 fn write_sequence_wraps_to_one() {
     assert_eq!([0, 1, SEQ_MAX - 1].map(seq_after), [1, 2, SEQ_MAX]);
     assert_eq!(seq_after(SEQ_MAX), 1);
-    let last = Ballot { seq: SEQ_MAX, ..golden_ballot("listening").unwrap() };
+    let last = Ballot { seq: SEQ_MAX, ..golden_record("listening").unwrap() };
     let block = emitted(Some(&last), Slot(2));
     assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Ok(Some(last)));
 }
 
-fn ballots() -> impl Strategy<Value = Ballot> {
+fn slot_records() -> impl Strategy<Value = Ballot> {
     let numbers = (1..=SEQ_MAX, 0..1000u64, 0..1000u64, any::<u64>(), any::<u64>());
     let ids = (any::<[u8; 16]>(), any::<[u8; 16]>(), any::<[u8; 16]>(), any::<[u8; 16]>());
     let rest = (any::<u32>(), 1..=u16::MAX, any::<bool>(), any::<bool>());
@@ -212,24 +212,24 @@ fn ballots() -> impl Strategy<Value = Ballot> {
 
 proptest! {
     #[test]
-    fn ballot_round_trips(ballot in ballots()) {
-        let block = emitted(Some(&ballot), ballot.slot);
-        prop_assert_eq!(parse(&block, &VOLUME, BASE, ballot.slot), Ok(Some(ballot)));
+    fn record_round_trips(parsed in slot_records()) {
+        let block = emitted(Some(&parsed), parsed.slot);
+        prop_assert_eq!(parse(&block, &VOLUME, BASE, parsed.slot), Ok(Some(parsed)));
     }
 
     /// Arbitrary bytes with a valid checksum are either rejected or re-encoded identically.
     #[test]
     fn sealed_bytes_are_rejected_or_canonical(
-        ballot in ballots(),
+        parsed in slot_records(),
         flips in proptest::collection::vec((32usize..160, any::<u8>()), 0..4),
     ) {
-        let mut block = emitted(Some(&ballot), ballot.slot);
+        let mut block = emitted(Some(&parsed), parsed.slot);
         for (at, byte) in flips {
             block.0[at] = byte;
         }
-        block::seal(&mut block, &VOLUME, Magic::Quorum, ballot.slot.blkno(BASE), ballot.seq);
-        if let Ok(Some(understood)) = parse(&block, &VOLUME, BASE, ballot.slot) {
-            let again = emitted(Some(&understood), ballot.slot);
+        block::seal(&mut block, &VOLUME, Magic::Quorum, parsed.slot.blkno(BASE), parsed.seq);
+        if let Ok(Some(understood)) = parse(&block, &VOLUME, BASE, parsed.slot) {
+            let again = emitted(Some(&understood), parsed.slot);
             prop_assert_eq!(&again.0[..], &block.0[..]);
         }
     }

@@ -1,19 +1,19 @@
-//! The four records that open a connection.
+//! The greeting: the four records that open a connection.
 //!
 //! ```text
 //!   client                                        server
-//!     Hello      who, which volume, versions  ->
+//!     Hello      identity, volume, versions   ->
 //!                <-  versions, a random number      Challenge
 //!     Proof      MAC over all of the above    ->
 //!                <-  term, id, MAC over all         Welcome
 //! ```
 //!
-//! A server that can't go on says why in the record it would have sent, and closes. The reason in a
-//! challenge is only a hint, because nothing proves who gave it; that in a welcome carries a MAC,
-//! unless it is that the client's was wrong.
+//! A server that refuses the connection puts the error in its next record and closes. An error in a
+//! challenge is unauthenticated, and thus only a hint. An error in a welcome carries a MAC, unless
+//! the error is that the client's MAC was wrong.
 //!
-//! Client and server prove that they know the cluster key, over both random numbers, with
-//! different labels: neither a recorded conversation nor a mirrored one passes.
+//! Client and server prove that they know the cluster key with MACs over both random numbers and
+//! with different labels, so neither a replayed nor a reflected greeting is accepted.
 
 use super::{ErrorCode, Malformed, named, reserved, whole};
 use crate::format::quorum::{BootId, HostId};
@@ -21,13 +21,13 @@ use crate::format::{ClientId, Term};
 use crate::record;
 use zerocopy::little_endian::{U16, U64};
 
-/// Bytes of a random number that challenges the other side.
+/// Size of a challenge's random number, in bytes.
 pub const RANDOM_BYTES: usize = 16;
 
-/// Bytes of a message authentication code (keyed BLAKE2s-256, RFC 7693).
+/// Size of a message authentication code (keyed BLAKE2s-256, RFC 7693), in bytes.
 pub const MAC_BYTES: usize = 32;
 
-/// The largest record of a greeting: no more is buffered for who has not proved the key.
+/// Size of the largest greeting record. No more is buffered for an unauthenticated peer.
 pub const GREETING_BYTES_MAX: usize = size_of::<Hello>();
 
 record! {
@@ -35,64 +35,64 @@ record! {
     pub struct Hello [136] {
         /// 1.
         step: u8,
-        /// What the connection is for: a [`Role`].
+        /// The purpose of the connection: a [`Role`].
         role: u8,
         /// [`HELLO_FAREWELL`], [`HELLO_READ_ONLY`].
         flags: u8,
         /// Zero.
         reserved: u8,
-        /// Oldest protocol version the client speaks.
+        /// Oldest protocol version that the client supports.
         version_min: U16,
-        /// Newest protocol version the client speaks.
+        /// Newest protocol version that the client supports.
         version_max: U16,
-        /// Features the client knows.
+        /// Features that the client supports.
         features: U64,
-        /// Those of them that it can't do without.
+        /// The subset of `features` that the client requires.
         features_required: U64,
         /// The volume.
         fsid: U64,
-        /// Drawn once per mount, and stored with the client's record: a first greeting that is
-        /// repeated finds the id that it was given.
+        /// Generated once per mount and stored in the client's record, so that a repeated first
+        /// greeting finds the ID already assigned.
         nonce: [u8; 16],
-        /// Drawn for this connection.
+        /// Generated for this connection.
         random: [u8; RANDOM_BYTES],
-        /// The id that an earlier welcome gave; 0 before.
+        /// The ID from an earlier welcome; 0 if none.
         client: U64,
-        /// The newest term the client has been welcomed by; 0 is none.
+        /// The newest term that has admitted the client; 0 if none.
         term: U64,
-        /// Last message the client took from the server of that term.
+        /// The last message that the client took from the server of that term.
         received: U64,
-        /// Counts the client's connections: of two of them, the one with the higher number lives.
+        /// Counts the client's connections. Of two, the one with the higher number wins.
         attempt: U64,
-        /// The machine it runs on, the same after a reboot; 0 if that means nothing.
+        /// Host ID, stable across reboots; 0 if there is no reliable one.
         host_id: [u8; 16],
-        /// What the machine calls its present boot.
+        /// The host's boot ID.
         boot_id: [u8; 16],
-        /// Most unanswered requests of the shared sort that the client will have.
+        /// Maximum number of the client's outstanding requests in the shared window.
         requests_max: U16,
         /// Zero.
         reserved_end: [u8; 6],
     }
 
-    /// Answers a hello.
+    /// The reply to a hello.
     pub struct Challenge [48] {
         /// 2.
         step: u8,
-        /// Why there is no way on: an [`ErrorCode`], or 0.
+        /// The reason for a refusal: an [`ErrorCode`], or 0.
         error: u8,
-        /// The version both will speak.
+        /// The negotiated version.
         version: U16,
-        /// Oldest version the server speaks.
+        /// Oldest version that the server supports.
         version_min: U16,
-        /// Newest version the server speaks.
+        /// Newest version that the server supports.
         version_max: U16,
-        /// Features both will use, or, with an error, those the server knows.
+        /// The negotiated features or, with an error, those that the server supports.
         features: U64,
-        /// Features the server can't do without.
+        /// Features that the server requires.
         features_required: U64,
         /// The server's volume.
         fsid: U64,
-        /// Drawn for this connection.
+        /// Generated for this connection.
         random: [u8; RANDOM_BYTES],
     }
 
@@ -102,7 +102,7 @@ record! {
         step: u8,
         /// Zero.
         reserved: [u8; 7],
-        /// Over hello and challenge.
+        /// MAC over the hello and the challenge.
         mac: [u8; MAC_BYTES],
     }
 
@@ -110,13 +110,13 @@ record! {
     pub struct Welcome [64] {
         /// 4.
         step: u8,
-        /// Why there is no way on: an [`ErrorCode`], or 0.
+        /// The reason for a refusal: an [`ErrorCode`], or 0.
         error: u8,
         /// [`WELCOME_FRESH`].
         flags: u8,
         /// Zero.
         reserved: u8,
-        /// Most unanswered requests of the shared sort that the server will have.
+        /// Maximum number of the server's outstanding requests in the shared window.
         requests_max: U16,
         /// Zero.
         reserved_mid: [u8; 2],
@@ -124,24 +124,27 @@ record! {
         term: U64,
         /// The client's id.
         client: U64,
-        /// Last message the server took from the client in this term.
+        /// The last message that the server took from the client in this term.
         received: U64,
-        /// Over hello, challenge, proof and the fields above; zero when the client's was wrong.
+        /// MAC over the hello, challenge, proof and the fields above; zero if the client's MAC was
+        /// wrong.
         mac: [u8; MAC_BYTES],
     }
 }
 
-/// In [`Hello::features`]: client and server show each other that they use one device. The greeting
-/// covers the server's incarnation, which the client has read in the server's quorum block; and a
-/// leader answers a knock when that block has been written since.
+/// In [`Hello::features`]: client and server verify that they use the same device. The greeting
+/// covers the server's incarnation, which the client has read from the server's quorum block, and a
+/// leader rewrites that block before it answers a reachability probe.
 pub const FEATURE_ONE_DEVICE: u64 = 1;
-/// In [`Hello::features`]: mounts say what people call them, and guests can ask for it.
+/// In [`Hello::features`]: clients send their host name and mount point, and admin connections can
+/// list them.
 pub const FEATURE_CARDS: u64 = 2;
-/// In [`Hello::features`]: what programs lock by flock(2) and fcntl(2) is locked on all hosts.
+/// In [`Hello::features`]: flock(2) and fcntl(2) locks are cluster-wide.
 pub const FEATURE_FILE_LOCKS: u64 = 4;
-/// In [`Hello::features`]: guests can ask who has locked a file.
+/// In [`Hello::features`]: admin connections can list the holders of a file's locks.
 pub const FEATURE_HOLDERS: u64 = 8;
-/// Feature: a loan request states its purpose, which decides the reserves that it may use.
+/// In [`Hello::features`]: a loan request states its purpose, which decides the reserves that it
+/// may use.
 pub const FEATURE_LOAN_PURPOSE: u64 = 16;
 /// In [`Hello::features`]: the server's tables of file locks have room for 16 mounts at their large
 /// limits. A server with small tables does not offer it.
@@ -158,15 +161,15 @@ const STEP_CHALLENGE: u8 = 2;
 const STEP_PROOF: u8 = 3;
 const STEP_WELCOME: u8 = 4;
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
     /// A mount's session with the leader.
     Mount = 1,
-    /// A mount that has lost the leader shows a voter that it reaches it. Ends with the welcome.
+    /// A reachability probe from a client that has lost the leader. Ends with the welcome.
     Knock = 2,
-    /// A program that asks for the status. Has no session beyond the connection.
+    /// An admin connection. Its session ends with the connection.
     Status = 3,
 }
 
@@ -181,59 +184,59 @@ impl Role {
     }
 }
 
-/// Where a client runs. A boot ends all I/O of the boots before it, so a client of a later one
-/// proves that those of an earlier one are gone.
+/// The host and boot on which a client runs. A reboot ends all I/O of earlier boots, so a client
+/// from a later boot confirms that those from an earlier one are fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Machine {
-    /// The machine; 0 if that means nothing.
+    /// The host ID; 0 if there is no reliable one.
     pub host: HostId,
-    /// Its boot.
+    /// The boot ID.
     pub boot: BootId,
 }
 
 impl Machine {
-    /// Whether the other one is another boot of the same machine.
+    /// Whether `other` is a different boot of the same host.
     #[must_use]
     pub fn has_rebooted(&self, other: &Machine) -> bool {
         self.host != HostId::default() && self.host == other.host && self.boot != other.boot
     }
 }
 
-/// A hello's checked meaning.
+/// The validated contents of a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting {
-    /// What the connection is for.
+    /// The purpose of the connection.
     pub role: Role,
     /// The client is leaving, and may have left already.
     pub farewell: bool,
     /// The mount is read-only.
     pub read_only: bool,
-    /// Drawn once per mount.
+    /// Generated once per mount.
     pub nonce: [u8; 16],
-    /// The id the client was given, if it knows it.
+    /// The client's ID, if it has received one.
     pub client: Option<ClientId>,
-    /// The newest term the client has been welcomed by.
+    /// The newest term that has admitted the client.
     pub term: Term,
-    /// Last message it took in that term.
+    /// The last message that the client took in that term.
     pub received: u64,
     /// Counts the client's connections.
     pub attempt: u64,
-    /// Where it runs.
+    /// The client's host and boot.
     pub machine: Machine,
-    /// Most unanswered requests of the shared sort that it will have.
+    /// Maximum number of the client's outstanding requests in the shared window.
     pub requests_max: u16,
 }
 
-/// A welcome's meaning.
+/// The contents of a successful welcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Admission {
-    /// The client's id; 0 for those that have no session.
+    /// The client's ID; 0 for probes and admin connections.
     pub client: ClientId,
-    /// Last message the server took from the client in this term.
+    /// The last message that the server took from the client in this term.
     pub received: u64,
-    /// The server has no session of this client.
+    /// The session is new.
     pub fresh: bool,
-    /// Most unanswered requests of the shared sort that the server will have.
+    /// Maximum number of the server's outstanding requests in the shared window.
     pub requests_max: u16,
 }
 
@@ -269,7 +272,7 @@ impl Hello {
         Ok((hello, greeting))
     }
 
-    /// A hello with this meaning; versions, features, volume and random number are still 0.
+    /// Builds a hello. The caller fills in the versions, features, volume and random number.
     #[must_use]
     pub fn new(greeting: &Greeting) -> Hello {
         let farewell = if greeting.farewell { HELLO_FAREWELL } else { 0 };
@@ -299,14 +302,14 @@ impl Hello {
 }
 
 impl Challenge {
-    /// Checks the form, and gives the error it reports, if it does.
+    /// Parses a challenge, and returns it with its error, if any.
     pub fn parse(body: &[u8]) -> Result<(&Challenge, Option<ErrorCode>), Malformed> {
         let challenge: &Challenge = whole(body)?;
         step(challenge.step, STEP_CHALLENGE)?;
         Ok((challenge, ErrorCode::from_wire(challenge.error)))
     }
 
-    /// A challenge that says nothing yet.
+    /// Builds a challenge whose other fields are zero.
     #[must_use]
     pub fn new(error: Option<ErrorCode>) -> Challenge {
         Challenge {
@@ -324,7 +327,7 @@ impl Challenge {
 }
 
 impl Proof {
-    /// Checks the form.
+    /// Parses a proof without verifying its MAC.
     pub fn parse(body: &[u8]) -> Result<&Proof, Malformed> {
         let proof: &Proof = whole(body)?;
         step(proof.step, STEP_PROOF)?;
@@ -332,7 +335,7 @@ impl Proof {
         Ok(proof)
     }
 
-    /// A proof that carries this code.
+    /// Builds a proof with this MAC.
     #[must_use]
     pub fn new(mac: [u8; MAC_BYTES]) -> Proof {
         Proof { step: STEP_PROOF, reserved: [0; 7], mac }
@@ -340,7 +343,7 @@ impl Proof {
 }
 
 impl Welcome {
-    /// Checks the form. Its content means nothing before its code has been checked.
+    /// Parses a welcome. Its contents must not be trusted until its MAC is verified.
     pub fn parse(body: &[u8]) -> Result<(&Welcome, Result<Admission, ErrorCode>), Malformed> {
         let welcome: &Welcome = whole(body)?;
         step(welcome.step, STEP_WELCOME)?;
@@ -361,7 +364,7 @@ impl Welcome {
         Ok((welcome, outcome))
     }
 
-    /// A welcome of this term with this meaning; its code is still 0.
+    /// Builds a welcome for this term. The caller fills in the MAC.
     #[must_use]
     pub fn new(term: Term, outcome: Result<&Admission, ErrorCode>) -> Welcome {
         let mut welcome = Welcome {

@@ -1,23 +1,22 @@
-//! Requests and answers: a closed set for each direction.
+//! Requests and replies: a closed set for each direction.
 //!
-//! The table below has every kind, and everything that depends on the kind comes from it. What the
-//! bytes mean is said in `docs/internals/wire.md`, which a test holds against the table.
+//! The table below declares every kind, and all code that depends on the kind is generated from it.
+//! `docs/internals/wire-messages.md` specifies the payloads, and a test compares it with the table.
 //!
-//! # Exactly once, across servers
+//! # Exactly-once execution across failovers
 //!
-//! A session delivers a request once to each server, and a request that is unanswered when the
-//! server changes is delivered again to the next. Those that change the volume therefore carry a
-//! number of their own, [`Transaction::number`] and [`LoanRequest::number`], each counting up by
-//! one per client, and at most one of each kind is unanswered. The commit that carries one out
-//! stores its number and its whole answer in the client's record. A server compares: the stored
-//! number is answered from the record and changes nothing, the next one is carried out, any other
-//! is [`ErrorCode::Invalid`]. Messages about locks belong to one server: they are not delivered to
-//! the next ([`Kind::is_of_one_term`]), which asks what is held instead. So do those about
-//! compactions: a client drops what the server before has asked for, and tells the next by compact
-//! ready when nothing of it is being written any more. All other requests may be carried out again
-//! without harm.
+//! A session delivers a request once to each server, and a request that is unanswered at a failover
+//! is delivered again to the next server. Requests that modify the volume therefore carry their own
+//! number, [`Transaction::number`] and [`LoanRequest::number`]. Each increases by one per client,
+//! and at most one request of each kind is outstanding. The commit that executes a request stores
+//! its number and its complete reply in the client's record. A server answers the stored number
+//! from the record without any change, executes the next number, and rejects any other with
+//! [`ErrorCode::Invalid`].
 //!
-//! What this module deliberately doesn't know: what a key, a lock or a run is good for.
+//! Lock messages are valid for one term ([`Kind::is_of_one_term`]) and are not delivered to the
+//! next server, which asks for the held locks instead. So are compaction messages: a client
+//! abandons the previous server's compactions, and sends [`Kind::CompactReady`] once none of their
+//! writes is in flight. All other requests are idempotent.
 
 mod client_info;
 mod compact;
@@ -60,108 +59,109 @@ use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
 use content::Content;
-use kind::{Manner, ONE, SHARED, messages};
+use kind::{ONE, Properties, SHARED, messages};
 
-// Name = number, how it is asked, (request) -> (answer): see `kind`.
+// Name = number, session properties, (request) -> (reply): see `kind`.
 messages! {
-    /// What a client asks.
+    /// A request from a client.
     ClientRequest,
-    /// What the server answers.
-    ServerAnswer, asked by Client {
-        /// Wants a lock in some mode, or gives one up, or part of it. Answered at once.
-        LockAsk = 1, SHARED.of_one_term(), (lock: LockRecord) -> ();
-        /// Asks which of some nameless inodes nobody uses.
+    /// A reply from the server.
+    ServerAnswer, sent by Client {
+        /// Requests, releases or downgrades a lock. Answered immediately.
+        LockAsk = 1, SHARED.term_scoped(), (lock: LockRecord) -> ();
+        /// Asks which of some orphans no client uses.
         Orphans = 2, ONE, (inos: Inos<'p>) -> (unused: InoSet);
         /// Records what a client transaction wrote. Answered when it is durable.
         Transaction = 3, ONE, (transaction: Transaction<'p>) -> (done: TransactionDone);
-        /// Borrows space and numbers, and gives some back. Answered when it is durable.
+        /// Requests space and numbers, and returns unused ones. Answered when it is durable.
         Loan = 4, ONE, (loan: LoanRequest<'p>) -> (loan: Loan<'p>);
-        /// Asks for the current manifest root.
+        /// Requests the current manifest root.
         Root = 5, SHARED, () -> (root: RootNow);
-        /// Asks how full the volume is.
-        Statfs = 6, SHARED.for_guests(), () -> (statfs: Statfs);
+        /// Requests the volume's space usage.
+        Statfs = 6, SHARED.for_admin(), () -> (statfs: Statfs);
         /// Ends the session: the client leaves the volume. Answered when it is durable.
         Farewell = 7, ONE.and_last(), () -> ();
-        /// Asks who leads, and how it goes.
-        Status = 8, SHARED.for_guests(), () -> (status: Status);
-        /// Says that nothing of an earlier compaction is under way, and how many can be asked for.
-        /// Answered when what earlier compactions had is given back.
-        CompactReady = 9, ONE.of_one_term(), (ready: CompactReady) -> ();
-        /// Says what has come of a compaction. Answered when it is durable.
-        Compacted = 10, ONE.of_one_term(), (compacted: Compacted<'p>) -> ();
-        /// Says that a client is gone for good: an operator's word. Answered when it is durable
-        /// that nothing of it is waited for.
-        Fence = 11, ONE.for_guests(), (gone: Gone) -> ();
-        /// Asks how clients stand, from this one on. None is the end.
-        Clients = 12, ONE.for_guests(), (from: ClientId) -> (clients: ClientList<'p>);
-        /// Asks who waits for a lock that another has, but for the first so many. None is the end.
-        Waits = 13, ONE.for_guests(), (skip: u64) -> (waits: WaitList<'p>);
-        /// Asks that what a root leads to stays as it is while it is read, for how long, or no
-        /// longer. A new pin is given when a root that it can be used for is durable.
-        Pin = 14, ONE.of_one_term().for_guests(), (request: PinRequest) -> (pin: Pin);
-        /// Says what people call a mount. Both agree on `FEATURE_CARDS` before.
-        Introduce = 15, ONE.of_one_term(), (card: Card) -> ();
-        /// Asks what people call the mounts, from this client on. None is the end. Both agree on
-        /// `FEATURE_CARDS` before.
-        Cards = 16, ONE.for_guests(), (from: ClientId) -> (cards: CardList<'p>);
-        /// Says what programs want, hold and have given up of files, by flock(2) and fcntl(2). Each
-        /// record has its answer at the same place. Both agree on `FEATURE_FILE_LOCKS` before.
-        FileLocks = 17, ONE.of_one_term(), (asked: FileLockList<'p>) -> (told: FileLockList<'p>);
-        /// Asks who holds locks of a file by flock(2) and fcntl(2), and who waits for some. Both
-        /// agree on `FEATURE_HOLDERS` before.
-        Holders = 18, ONE.for_guests(), (asked: HoldersRecord) -> (holders: FileLockList<'p>);
+        /// Requests the leader's status.
+        Status = 8, SHARED.for_admin(), () -> (status: Status);
+        /// Reports that no earlier compaction is running, and how many the client accepts. Answered
+        /// when the loans of earlier compactions are reclaimed.
+        CompactReady = 9, ONE.term_scoped(), (ready: CompactReady) -> ();
+        /// Reports the result of a compaction. Answered when it is durable.
+        Compacted = 10, ONE.term_scoped(), (compacted: Compacted<'p>) -> ();
+        /// Confirms that a client is fenced. Answered when the end of all waits for that client is
+        /// durable.
+        Fence = 11, ONE.for_admin(), (fenced: Gone) -> ();
+        /// Lists the status of clients, starting at this one. An empty list is the end.
+        Clients = 12, ONE.for_admin(), (from: ClientId) -> (clients: ClientList<'p>);
+        /// Lists waiting lock requests, skipping this many. An empty list is the end.
+        Waits = 13, ONE.for_admin(), (skip: u64) -> (waits: WaitList<'p>);
+        /// Creates, renews or releases a pin. A new pin is issued when a root that it can be used
+        /// for is durable.
+        Pin = 14, ONE.term_scoped().for_admin(), (request: PinRequest) -> (pin: Pin);
+        /// Sends the client's information for status reports. Requires `FEATURE_CARDS`.
+        Introduce = 15, ONE.term_scoped(), (info: Card) -> ();
+        /// Lists client information, starting at this client. An empty list is the end. Requires
+        /// `FEATURE_CARDS`.
+        Cards = 16, ONE.for_admin(), (from: ClientId) -> (infos: CardList<'p>);
+        /// Requests, reports and releases flock(2) and fcntl(2) locks. The reply to each record is
+        /// at the same index. Requires `FEATURE_FILE_LOCKS`.
+        FileLocks = 17, ONE.term_scoped(),
+            (requests: FileLockList<'p>) -> (replies: FileLockList<'p>);
+        /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks. Requires
+        /// `FEATURE_HOLDERS`.
+        Holders = 18, ONE.for_admin(), (query: HoldersRecord) -> (holders: FileLockList<'p>);
     }
 
-    /// What the server asks.
+    /// A request from the server.
     ServerRequest,
-    /// What a client answers.
-    ClientAnswer, asked by Server {
-        /// Grants a lock, takes one back, or part of it, or refuses one. Answered at once.
-        LockTell = 129, SHARED.of_one_term(), (tell: LockTell) -> ();
-        /// Asks which locks a client holds, from this key on. None is the end.
-        Recover = 130, ONE.of_one_term(), (from: KeyBytes) -> (held: HeldLocks<'p>);
-        /// Asks for borrowed space back. The answer says how many blocks come, by the next loan
-        /// request.
-        Recall = 131, ONE.of_one_term(), () -> (blocks: u64);
-        /// Asks which of some nameless inodes a client uses.
-        InUse = 132, ONE.of_one_term(), (inos: Inos<'p>) -> (used: InoSet);
-        /// Says what has come of requests for file locks that had to wait, and which files are to
-        /// be yielded. Only to clients that have asked for some.
-        FileLockTell = 133, ONE.of_one_term(), (told: FileLockList<'p>) -> ();
-        /// Asks to merge runs. Answered at once; what comes of it is said by [`Kind::Compacted`].
-        Compact = 144, ONE.of_one_term(), (compact: Compact<'p>) -> ();
+    /// A reply from a client.
+    ClientAnswer, sent by Server {
+        /// Grants, revokes, downgrades or refuses a lock. Answered immediately.
+        LockTell = 129, SHARED.term_scoped(), (notice: LockTell) -> ();
+        /// Asks which locks a client holds, starting at this key. An empty list is the end.
+        Recover = 130, ONE.term_scoped(), (from: KeyBytes) -> (held: HeldLocks<'p>);
+        /// Asks for unused loans back. The reply is the number of blocks that the next loan request
+        /// will return.
+        Recall = 131, ONE.term_scoped(), () -> (blocks: u64);
+        /// Asks which of some orphans a client uses.
+        InUse = 132, ONE.term_scoped(), (inos: Inos<'p>) -> (used: InoSet);
+        /// Delivers the results of file lock requests that had to wait, and recalls files. Sent
+        /// only to clients that have requested file locks.
+        FileLockTell = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
+        /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
+        Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
     }
 }
 
-/// Requests of one party, or its answers: a kind, and bytes that mean something for it.
+/// The requests or the replies of one party: a kind and its parsed payload.
 pub trait Payload<'p>: Sized {
     /// The kind of the request, or of the request that is answered.
     fn kind(&self) -> Kind;
 
-    /// Reads a payload of this kind, which must be as long as it says.
+    /// Parses a payload of this kind, whose length must match its contents exactly.
     fn parse(kind: Kind, payload: &'p [u8]) -> Result<Self, Malformed>;
 
-    /// Writes the payload, at most the bound of its kind.
+    /// Encodes the payload within the size bound of its kind.
     fn emit(&self, to: &mut Emitter<'_>);
 }
 
-/// A party and what it says.
+/// A party and its message types.
 pub trait Speaker {
-    /// Which party it is.
+    /// The party.
     const PARTY: Party;
     /// The other party.
     type Peer: Speaker;
-    /// What it asks.
+    /// The party's requests.
     type Request<'p>: Payload<'p>;
-    /// What it answers to the requests of its peer.
+    /// The party's replies to its peer's requests.
     type Answer<'p>: Payload<'p>;
 }
 
-/// What a client says.
+/// The client end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {}
 
-/// What the server says.
+/// The server end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {}
 
@@ -179,17 +179,17 @@ impl Speaker for Server {
     type Answer<'p> = ServerAnswer<'p>;
 }
 
-/// How a request ended.
+/// The result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome<A> {
-    /// With this answer.
+    /// Success, with the reply.
     Done(A),
-    /// With an error, and the answer as far as it goes.
+    /// Failure, with the reply if one was sent.
     Failed(ErrorCode, Option<A>),
 }
 
 impl<'p, A: Payload<'p>> Outcome<A> {
-    /// Reads an answer. One that failed has a payload or none.
+    /// Parses a reply. An error reply has its normal payload or none.
     pub fn parse(
         kind: Kind,
         error: Option<ErrorCode>,
@@ -222,37 +222,35 @@ impl<'p, A: Payload<'p>> Outcome<A> {
 }
 
 impl Kind {
-    /// The kind of this number on the wire.
+    /// Decodes a wire value.
     #[must_use]
     pub fn from_wire(raw: u16) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| *kind as u16 == raw)
     }
 
-    /// How many may be unanswered at once.
+    /// The limit on outstanding requests of this kind.
     #[must_use]
     pub const fn window(self) -> Window {
-        self.manner().window
+        self.properties().window
     }
 
-    /// Whether a request means something only to the server it was made for, or by: it is not sent
-    /// to the next one.
+    /// Whether a request is valid only within one term, and is not resent to the next server.
     #[must_use]
     pub const fn is_of_one_term(self) -> bool {
-        self.manner().is_of_one_term
+        self.properties().is_term_scoped
     }
 
-    /// Whether a guest may ask it too: a program that has come for reports, a pin, or to give an
-    /// operator's word.
+    /// Whether the request is allowed on admin connections: reports, pins and manual fences.
     #[must_use]
     pub const fn is_for_guests(self) -> bool {
-        self.manner().is_for_guests
+        self.properties().is_for_admin
     }
 
-    /// Whether it is the last that is asked: it is asked when all else is answered, and the session
-    /// ends with its answer.
+    /// Whether the request is the last of its session. It is sent when all others are answered, and
+    /// its reply ends the session.
     #[must_use]
     pub const fn is_last(self) -> bool {
-        self.manner().is_last
+        self.properties().is_last
     }
 }
 

@@ -156,9 +156,9 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     let compact = Compact::new(fixed, &inputs, &inputs, &spaces).unwrap();
     for (name, request) in [
         ("request compact", ServerRequest::Compact(compact)),
-        ("request filelocktell", ServerRequest::FileLockTell(file_locks())),
-        ("request locktell", ServerRequest::LockTell(revoke)),
-        ("request locktell grant", ServerRequest::LockTell(grant)),
+        ("request filelocknotify", ServerRequest::FileLockTell(file_locks())),
+        ("request locknotify", ServerRequest::LockTell(revoke)),
+        ("request locknotify grant", ServerRequest::LockTell(grant)),
         ("request recover", ServerRequest::Recover(key(4))),
         ("request recall", ServerRequest::Recall),
         ("request inuse", ServerRequest::InUse(inos)),
@@ -166,9 +166,9 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
         vectors.insert(name, payload(&request));
     }
     for (name, answer) in [
-        ("answer locktell", ClientAnswer::LockTell),
+        ("answer locknotify", ClientAnswer::LockTell),
         ("answer compact", ClientAnswer::Compact),
-        ("answer filelocktell", ClientAnswer::FileLockTell),
+        ("answer filelocknotify", ClientAnswer::FileLockTell),
         ("answer recover", ClientAnswer::Recover(HeldLocks::new(&held).unwrap())),
         ("answer recall", ClientAnswer::Recall(4096)),
         ("answer inuse", ClientAnswer::InUse(InoSet(0b101))),
@@ -189,7 +189,7 @@ fn client_requests<'p>(
         Transaction::new(12, Seq(0x99), CommitNo(0x1121), runs, extents, extents).unwrap();
     let [new, renew, end] = PinRequest::samples();
     [
-        ("request lockask", ClientRequest::LockAsk(lock(LockRecord::RELEASE))),
+        ("request lockrequest", ClientRequest::LockAsk(lock(LockRecord::RELEASE))),
         ("request orphans", ClientRequest::Orphans(inos)),
         ("request transaction", ClientRequest::Transaction(transaction)),
         ("request loan", ClientRequest::Loan(LoanRequest::sample(extents))),
@@ -204,14 +204,17 @@ fn client_requests<'p>(
             ClientRequest::Compacted(Compacted::failed(0x56, ErrorCode::NoSpace)),
         ),
         ("request fence", ClientRequest::Fence(Gone::sample(None))),
-        ("request fence witness", ClientRequest::Fence(Gone::sample(Some([0xa7; 16])))),
+        ("request fence watchdog", ClientRequest::Fence(Gone::sample(Some([0xa7; 16])))),
         ("request clients", ClientRequest::Clients(ClientId(0x1235))),
         ("request waits", ClientRequest::Waits(0x20)),
         ("request pin", ClientRequest::Pin(new)),
         ("request pin renew", ClientRequest::Pin(renew)),
         ("request pin end", ClientRequest::Pin(end)),
-        ("request introduce", ClientRequest::Introduce(Card { client: 0.into(), ..Card::SAMPLE })),
-        ("request cards", ClientRequest::Cards(ClientId(0x1235))),
+        (
+            "request setclientinfo",
+            ClientRequest::Introduce(Card { client: 0.into(), ..Card::SAMPLE }),
+        ),
+        ("request listclientinfo", ClientRequest::Cards(ClientId(0x1235))),
         ("request holders", ClientRequest::Holders(HoldersRecord::SAMPLE)),
         ("request filelocks", ClientRequest::FileLocks(file_locks())),
     ]
@@ -219,7 +222,7 @@ fn client_requests<'p>(
 
 fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18] {
     [
-        ("answer lockask", ServerAnswer::LockAsk),
+        ("answer lockrequest", ServerAnswer::LockAsk),
         ("answer orphans", ServerAnswer::Orphans(InoSet(0b010))),
         ("answer transaction", ServerAnswer::Transaction(TransactionDone::sample())),
         ("answer loan", ServerAnswer::Loan(Loan::sample(lent))),
@@ -236,8 +239,8 @@ fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18]
         ),
         ("answer waits", ServerAnswer::Waits(WaitList::new(&[LockWaitRecord::SAMPLE]).unwrap())),
         ("answer pin", ServerAnswer::Pin(Pin::sample())),
-        ("answer introduce", ServerAnswer::Introduce),
-        ("answer cards", ServerAnswer::Cards(CardList::new(&[Card::SAMPLE]).unwrap())),
+        ("answer setclientinfo", ServerAnswer::Introduce),
+        ("answer listclientinfo", ServerAnswer::Cards(CardList::new(&[Card::SAMPLE]).unwrap())),
         ("answer holders", ServerAnswer::Holders(file_locks())),
         ("answer filelocks", ServerAnswer::FileLocks(file_locks())),
     ]
@@ -470,8 +473,8 @@ fn invalid_values_are_rejected() {
         rewritten(name, &bytes).expect_err(name)
     };
     // A grant without a manifest, and a revoke with one.
-    assert_eq!(refused("request locktell", 0, LockRecord::GRANT), Malformed::Length);
-    assert_eq!(refused("request locktell grant", 0, LockRecord::REVOKE), Malformed::Length);
+    assert_eq!(refused("request locknotify", 0, LockRecord::GRANT), Malformed::Length);
+    assert_eq!(refused("request locknotify grant", 0, LockRecord::REVOKE), Malformed::Length);
     assert_eq!(refused("request inuse", 16, 0), Malformed::Zero);
     assert_eq!(refused("request transaction", 0, 0), Malformed::Zero);
     assert_eq!(refused("request loan", 31, 1), Malformed::Reserved);
@@ -487,7 +490,7 @@ fn invalid_values_are_rejected() {
     assert_eq!(refused("request loan", 32 + 12, 9), Malformed::Value);
     // An extent whose end overflows.
     assert_eq!(refused("request loan", 64 + 8, 2), Malformed::Range);
-    assert_eq!(refused("request locktell grant", 38 + 24, 0), Malformed::Value);
+    assert_eq!(refused("request locknotify grant", 38 + 24, 0), Malformed::Value);
     assert_eq!(refused("answer recover", 2, 1), Malformed::Reserved);
     assert_eq!(refused("answer statfs", 12, 1), Malformed::Range);
     // A compaction with ID 0, an invalid level, an unknown flag, or an output extent that is empty

@@ -1,82 +1,79 @@
-//! Which run of a level that has too many goes down: the one that costs least of those that are
-//! looked at, and each in its turn.
+//! Selection of the run to merge down from an oversized level: minimum overlap ratio, with a
+//! round-robin cursor against starvation.
 //!
 //! ```text
-//!   begin ---> weigh* ---------------------> taken
-//!              a run that can go down,       the next choice in this level looks
-//!              and what lies below it        at the runs behind the last of these
+//!   begin ---> score* ---------------------> advance
+//!              a candidate and the           the next pick in this level starts
+//!              blocks that it overlaps       after the last candidate
 //! ```
 //!
 //! # Invariants
 //!
-//! * A choice looks at [`LOOKS_MAX`] runs at the most, and takes the one with the fewest blocks
-//!   below it for each of its own. The first that has none below it is taken at once: it only
-//!   moves.
-//! * One in [`TURN`] choices of a level is the turn of the run under a cursor, whatever it costs.
-//!   The cursor goes round, so a run that can go down has its turn when those before it have had
-//!   theirs, however much lies below it: tombstones come down.
-//! * Only what has been taken counts: a choice that is begun anew looks at the same runs again.
-//!
-//! What this module deliberately doesn't know: the manifest, and which runs are busy.
+//! * A pick examines at most [`LOOKS_MAX`] candidates, and selects the one with the fewest
+//!   overlapped blocks per block of its own. The first one without overlap is selected immediately,
+//!   because it is a trivial move.
+//! * One in [`TURN`] picks of a level selects the run at the round-robin cursor, whatever it costs.
+//!   Every run that can be merged is therefore selected eventually, and its tombstones move down.
+//! * The cursors advance only when a run is selected, so a restarted pick examines the same runs.
 
 use crate::format::key::{Key, KeyBytes};
 use crate::format::root::LEVELS;
 use crate::lsm::manifest::Run;
 use crate::lsm::range::after;
 
-/// Most runs that are looked at for one choice.
+/// Maximum number of candidates per pick.
 pub(super) const LOOKS_MAX: u32 = 32;
-/// So many choices of a level have one that is the cursor's.
+/// One in this many picks of a level uses the round-robin cursor.
 pub(super) const TURN: u8 = 16;
 
-/// Where choices of one level go on.
+/// The cursors of one level.
 #[derive(Debug, Clone, Copy)]
 struct Place {
-    /// The run at this key or behind it has the next turn.
+    /// The next round-robin pick selects the first run at or after this key.
     turn: KeyBytes,
-    /// Those from this key on are looked at next.
+    /// The next search for candidates starts at this key.
     look: KeyBytes,
-    /// Choices since the last turn.
+    /// Number of picks since the last round-robin pick.
     since: u8,
 }
 
-/// Where choices of all levels go on.
+/// The cursors of all levels.
 #[derive(Debug)]
 pub(super) struct Turns {
     levels: [Place; LEVELS],
 }
 
-/// The runs of a level that were looked at for one choice.
+/// The candidates examined for one pick.
 #[derive(Debug)]
 pub(super) struct Contest {
     level: u8,
     is_turn: bool,
     looks: u32,
-    /// The cheapest, and the blocks below it.
+    /// The cheapest candidate, and the number of blocks that it overlaps.
     best: Option<(Run, u64)>,
-    /// The first key of the last one.
+    /// The first key of the last candidate.
     last: KeyBytes,
 }
 
-/// What is to be done after a run was looked at.
+/// The decision after examining a candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Look at another.
+    /// Examine another.
     Next,
-    /// It goes down.
+    /// Select this one.
     Take,
-    /// One before it does: [`Contest::best`].
+    /// Select an earlier one: [`Contest::best`].
     Before,
 }
 
 impl Turns {
-    /// Begins with the least keys.
+    /// Creates cursors at the smallest key.
     pub(super) fn new() -> Turns {
         let start = Key::MIN.into();
         Turns { levels: [Place { turn: start, look: start, since: 0 }; LEVELS] }
     }
 
-    /// Begins a choice in this level: which runs are to be looked at, from this key on.
+    /// Begins a pick in this level. Returns an empty candidate set and the key to start at.
     pub(super) fn begin(&self, level: u8) -> (Contest, KeyBytes) {
         let place = self.levels[usize::from(level)];
         let is_turn = place.since + 1 >= TURN;
@@ -84,7 +81,7 @@ impl Turns {
         (Contest { level, is_turn, looks: 0, best: None, last: from }, from)
     }
 
-    /// One of them was taken.
+    /// Advances the cursor after one of the candidates was selected.
     pub(super) fn taken(&mut self, contest: &Contest) {
         let place = &mut self.levels[usize::from(contest.level)];
         let next = after(&contest.last).unwrap_or(Key::MIN.into());
@@ -96,12 +93,12 @@ impl Turns {
 }
 
 impl Contest {
-    /// Nobody competes.
+    /// A placeholder without candidates.
     pub(super) fn none() -> Contest {
         Contest { level: 0, is_turn: true, looks: 0, best: None, last: KeyBytes::ZERO }
     }
 
-    /// Looks at a run that can go down, with so many blocks below it.
+    /// Scores a candidate that overlaps `below` blocks of the next level.
     pub(super) fn weigh(&mut self, run: &Run, below: u64) -> Verdict {
         self.looks += 1;
         self.last = run.range().first;
@@ -120,7 +117,7 @@ impl Contest {
         }
     }
 
-    /// The cheapest so far.
+    /// The cheapest candidate so far.
     pub(super) fn best(&self) -> Option<Run> {
         self.best.map(|(run, _)| run)
     }

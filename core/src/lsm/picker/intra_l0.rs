@@ -1,47 +1,44 @@
-//! Which runs of level 0 are joined into fewer that stay there.
+//! Intra-L0 compaction: selection of small level-0 runs to merge into fewer that stay in level 0.
 //!
 //! # Invariants
 //!
-//! * What is joined are neighbours in age, all of them idle, of at least two ages. So what is made
-//!   of them can take the age of the newest: nothing left in the level is between them.
-//! * Runs of one age are never taken apart at the newer end: the joined run could not be told from
-//!   what is left. At the older end they may be: what is left there has no key in common with its
-//!   own kind, and is older than all the others.
-//! * Only small runs are joined, no more blocks of them than are worth merging down together, and
-//!   only if fewer runs come of it.
-//! * A join is *balanced* if its largest run has at most two thirds of all its blocks. If there is
-//!   a balanced one, the one chosen is, and saves the most runs; of those that save as many it is
-//!   the one with the fewest blocks. If there is none, it is the one with the fewest blocks for
-//!   each run that it saves.
+//! * The inputs are adjacent in age, all available, and have at least two order numbers. The output
+//!   can therefore take the newest input's number: no remaining run lies between them.
+//! * Runs with one order number are never split at the newer end, because the output would be
+//!   indistinguishable from the remaining ones. They may be split at the older end: the remaining
+//!   runs share no key with the inputs of the same number, and are older than all other inputs.
+//! * Only runs below `small_blocks` are merged, at most `level_0_blocks` in total, and only if that
+//!   reduces the number of runs.
+//! * A merge is *balanced* if its largest input has at most two thirds of all blocks. A balanced
+//!   merge is preferred: the one that saves the most runs and, among those, has the fewest blocks.
+//!   Otherwise the one with the fewest blocks per saved run is selected.
 //!
-//! # What that costs
+//! # Write amplification
 //!
-//! Let B be the blocks that are joined at the most. Let a run of b blocks owe b * log1.5(3B / b).
-//! A balanced join of S blocks writes c of them, at most S. Its runs owe together S * (log1.5(3B /
-//! S) + 1) or more, because each has at most two thirds of S; what is made of them owes no more
-//! than S * log1.5(3B / S), which grows with S up to B, also if items have died. So what is owed
-//! falls by what is written, and all balanced joins together write at most what runs owed as they
-//! came: of a run of three blocks, for 4 MiB, 17 times its size. This is the worst there can be; of
-//! transactions of one size the first eight are joined, then seven, six, and so on, and then what
-//! was made of these, which comes to about the size of each transaction's run.
+//! Let B be `level_0_blocks`, and give a run of b blocks the potential b * log1.5(3B / b). A
+//! balanced merge of S blocks writes at most S. Its inputs have a total potential of at least S *
+//! (log1.5(3B / S) + 1), because each has at most two thirds of S. Its output has at most S *
+//! log1.5(3B / S), even if items were dropped, because that function increases with S up to B. So
+//! the potential falls by at least the amount written, and all balanced merges together write at
+//! most the initial potential of the runs: 17 times the size of a three-block run if B is 4 MiB.
+//! That is the worst case. With transactions of one size, the first eight are merged, then seven,
+//! six and so on, and then their outputs, which costs about the size of each transaction's run.
 //!
-//! If no join is balanced, each run is over twice as large as all the smaller ones next to it
-//! together. Of eight neighbours some two or three then have less than a ninth of the blocks, so
-//! a run that comes then costs that much at the most.
-//!
-//! What this module deliberately doesn't know: keys, and what is merged down.
+//! If no merge is balanced, each run is more than twice as large as all its smaller neighbours
+//! together. Among eight neighbours, some two or three then have less than a ninth of the blocks,
+//! which bounds the cost of a newly arriving run.
 
 use super::{Policy, UPPERS_MAX};
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::lsm::manifest::Run;
 
-/// Neighbours in age: the first of them among the oldest, and how many.
+/// Runs of adjacent age: the index of the first among the oldest runs, and their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Join {
     pub(super) from: usize,
     pub(super) count: usize,
     blocks: u64,
-    /// How many fewer runs there will be.
+    /// The reduction in the number of runs.
     saved: u64,
     balanced: bool,
 }
@@ -56,8 +53,8 @@ impl Join {
     }
 }
 
-/// The best join of these runs of level 0, which are the oldest, in the order of age, `idle` or
-/// not. If there are [`UPPERS_MAX`], there may be more.
+/// The best intra-L0 compaction among the oldest runs of level 0, given in age order and including
+/// unavailable ones. If there are [`UPPERS_MAX`] of them, the level may have more.
 pub(super) fn find(oldest: &[Run], policy: &Policy, idle: impl Fn(&Run) -> bool) -> Option<Join> {
     let fits = |run: &&Run| run.entry.blocks() < policy.small_blocks && idle(run);
     let mut best: Option<Join> = None;
@@ -86,7 +83,7 @@ pub(super) fn find(oldest: &[Run], policy: &Policy, idle: impl Fn(&Run) -> bool)
     best
 }
 
-/// Whether runs of one age are on both sides of this place among the oldest, or may be.
+/// Whether index `at` separates, or may separate, runs with the same order number.
 pub(super) fn splits(oldest: &[Run], at: usize) -> bool {
     match (oldest[..at].last(), oldest.get(at)) {
         (Some(last), Some(next)) => last.order == next.order,

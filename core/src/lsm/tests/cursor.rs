@@ -31,26 +31,27 @@ fn story(runs: Vec<Run>) -> (Story, Chooser) {
 
 /// Picks a compaction while `busy` and [`LAST`] are busy. Returns the ID of its first input and the
 /// number of inputs.
-fn choose(story: &mut Story, chooser: &mut Chooser, busy: &[u64]) -> Option<(u64, usize)> {
+fn choose(story: &mut Story, picker: &mut Chooser, busy: &[u64]) -> Option<(u64, usize)> {
     let busy: Vec<RunId> = busy.iter().chain(&[LAST]).copied().map(RunId).collect();
-    let moved = core::mem::replace(chooser, Chooser::new(Policy::STANDARD));
+    let moved = core::mem::replace(picker, Chooser::new(Policy::STANDARD));
     let shared = Rc::new(RefCell::new((moved, None)));
     let (of, mut started) = (shared.clone(), false);
     story.run(Box::new(move |world, cache, pins| {
         let manifest = &Manifest::new(world.manifest, VOLUME_BLOCKS);
         let (level_runs, busy, pending) = (&world.level_runs, &busy[..], &[0; LEVELS]);
-        let (damaged, merges, next_order) = (&[][..], 0, u64::MAX);
-        let field = Field { manifest, level_runs, busy, damaged, pending, merges, next_order };
-        let (chooser, chosen) = &mut *of.borrow_mut();
+        let (corrupt, merges, next_order) = (&[][..], 0, u64::MAX);
+        let field =
+            Field { manifest, level_runs, busy, damaged: corrupt, pending, merges, next_order };
+        let (picker, chosen) = &mut *of.borrow_mut();
         if !core::mem::replace(&mut started, true) {
-            chooser.begin(&field);
+            picker.begin(&field);
         }
         loop {
-            match chooser.step(&field, cache, pins)? {
+            match picker.step(&field, cache, pins)? {
                 Chosen::Step => {}
                 Chosen::Nothing => return Ok(()),
                 Chosen::Choice => {
-                    let choice = chooser.choice();
+                    let choice = picker.choice();
                     assert_eq!(choice.check(), Ok(()));
                     *chosen = Some((choice.uppers[0].id().0, choice.runs().count()));
                     return Ok(());
@@ -60,7 +61,7 @@ fn choose(story: &mut Story, chooser: &mut Chooser, busy: &[u64]) -> Option<(u64
     }));
     story.settle();
     let mut shared = shared.borrow_mut();
-    core::mem::swap(chooser, &mut shared.0);
+    core::mem::swap(picker, &mut shared.0);
     shared.1
 }
 
@@ -76,23 +77,22 @@ fn four() -> Vec<Run> {
 
 #[test]
 fn run_with_least_overlap_is_picked() {
-    let (mut story, mut chooser) = story(four());
-    assert_eq!(choose(&mut story, &mut chooser, &[]), Some((2, 2)));
+    let (mut story, mut picker) = story(four());
+    assert_eq!(choose(&mut story, &mut picker, &[]), Some((2, 2)));
     // A run is skipped if it is busy or overlaps a busy run.
-    assert_eq!(choose(&mut story, &mut chooser, &[2]), Some((3, 3)));
-    assert_eq!(choose(&mut story, &mut chooser, &[7]), Some((3, 3)));
-    assert_eq!(choose(&mut story, &mut chooser, &[7, 9]), Some((1, 4)));
+    assert_eq!(choose(&mut story, &mut picker, &[2]), Some((3, 3)));
+    assert_eq!(choose(&mut story, &mut picker, &[7]), Some((3, 3)));
+    assert_eq!(choose(&mut story, &mut picker, &[7, 9]), Some((1, 4)));
     // Any remaining candidate is found.
-    assert_eq!(choose(&mut story, &mut chooser, &[2, 3]), Some((1, 4)));
-    assert_eq!(choose(&mut story, &mut chooser, &[7, 9, 4]), None);
+    assert_eq!(choose(&mut story, &mut picker, &[2, 3]), Some((1, 4)));
+    assert_eq!(choose(&mut story, &mut picker, &[7, 9, 4]), None);
 }
 
 #[test]
 fn run_with_most_overlap_is_not_starved() {
-    let (mut story, mut chooser) = story(four());
-    let chosen: BTreeSet<u64> = (0..64)
-        .map(|_| choose(&mut story, &mut chooser, &[]).expect("nothing is busy").0)
-        .collect();
+    let (mut story, mut picker) = story(four());
+    let chosen: BTreeSet<u64> =
+        (0..64).map(|_| choose(&mut story, &mut picker, &[]).expect("nothing is busy").0).collect();
     assert_eq!(chosen, BTreeSet::from([1, 2, 3]));
 }
 
@@ -101,7 +101,7 @@ fn level_0_compaction_takes_a_few_extra_runs() {
     let runs = (1..=8).map(|number| Run { order: number, ..run(0, number, 1, 99) }).collect();
     let (mut story, _) = story(runs);
     for (level_0_blocks, count) in [(450, 5), (490, 6), (640, 8), (100, 1)] {
-        let mut chooser = Chooser::new(Policy { level_0_blocks, ..Policy::STANDARD });
-        assert_eq!(choose(&mut story, &mut chooser, &[]), Some((1, count)));
+        let mut picker = Chooser::new(Policy { level_0_blocks, ..Policy::STANDARD });
+        assert_eq!(choose(&mut story, &mut picker, &[]), Some((1, count)));
     }
 }

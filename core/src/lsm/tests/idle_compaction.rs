@@ -1,23 +1,23 @@
-//! Tests of idle compactions (sweeps), which reclaim the space of deleted items.
+//! Tests of idle compactions, which reclaim the space of deleted items.
 
 use super::*;
 
-/// Runs idle compactions to completion, doubling `patience` up to `last`.
-fn sweep_all(story: &mut Story, last: u64) {
-    let mut patience = 4;
-    while patience <= last {
-        story.shared.sweep.set(Some(patience));
+/// Runs idle compactions to completion, doubling `rewrite_ratio` up to `last`.
+fn compact_all(story: &mut Story, last: u64) {
+    let mut rewrite_ratio = 4;
+    while rewrite_ratio <= last {
+        story.shared.idle_ratio.set(Some(rewrite_ratio));
         merge_all(story);
-        patience *= 2;
+        rewrite_ratio *= 2;
     }
-    story.shared.sweep.set(None);
+    story.shared.idle_ratio.set(None);
 }
 
 /// Builds a tree of random items, compacting it as it grows.
 fn grown(seed: u64) -> Story {
     let mut story = Story::new(seed, CHANGE_MAX as u32);
     let mut rng = Rng(!seed);
-    *story.shared.chooser.borrow_mut() = Chooser::new(random_policy(&mut rng));
+    *story.shared.picker.borrow_mut() = Chooser::new(random_policy(&mut rng));
     story.shared.segment.set([9, 16, SEGMENT_BLOCKS][rng.below(3) as usize]);
     for _ in 0..60 + rng.below(60) {
         story.record(random_items(&mut rng, 60, 300));
@@ -51,20 +51,20 @@ fn idle_compaction_empties_fully_deleted_tree() {
         }
         story.settle();
         merge_all(&mut story);
-        sweep_all(&mut story, 64);
+        compact_all(&mut story, 64);
         let left = list_runs(&mut story);
         assert!(left.is_empty(), "seed {seed}: {left:?}");
         read_all(&mut story);
     }
 }
 
-/// Idle compaction terminates even with unlimited `patience`, and leaves no tombstones.
+/// Idle compaction terminates even with unlimited `rewrite_ratio`, and leaves no tombstones.
 #[test]
 fn idle_compaction_terminates() {
     for seed in 0..10 {
         let mut story = grown(seed);
         merge_all(&mut story);
-        story.shared.sweep.set(Some(u64::MAX));
+        story.shared.idle_ratio.set(Some(u64::MAX));
         merge_all(&mut story);
         let runs = list_runs(&mut story);
         let tombstones = runs.iter().map(|run| run.entry.tombstones.get()).sum::<u32>();
@@ -80,7 +80,7 @@ fn idle_compaction_skips_unprofitable_work() {
     story.record(many.clone());
     story.settle();
     let policy = Policy { level_0_runs: 1, level_0_blocks: 1, ..Policy::STANDARD };
-    *story.shared.chooser.borrow_mut() = Chooser::new(policy);
+    *story.shared.picker.borrow_mut() = Chooser::new(policy);
     merge_all(&mut story);
     // Delete one key in fifty.
     let deleted = KEYS / 50;
@@ -88,9 +88,9 @@ fn idle_compaction_skips_unprofitable_work() {
     story.record(some.map(|key| (*key, None)).collect());
     story.settle();
     let before = story.shared.merges.get();
-    sweep_all(&mut story, 16);
+    compact_all(&mut story, 16);
     assert_eq!(story.shared.merges.get(), before, "a tree is rewritten for {deleted} items");
-    sweep_all(&mut story, 64);
+    compact_all(&mut story, 64);
     assert!(story.shared.merges.get() > before);
     assert!(list_runs(&mut story).iter().all(|run| run.entry.tombstones == 0 && run.level > 0));
     read_all(&mut story);
@@ -104,7 +104,7 @@ fn idle_compaction_combines_tiny_runs() {
         story.record(Items::from([(key(n), Some(std::vec![1; 9]))]));
     }
     story.settle();
-    sweep_all(&mut story, 4);
+    compact_all(&mut story, 4);
     assert_eq!(list_runs(&mut story).len(), 1);
     read_all(&mut story);
 }

@@ -43,8 +43,8 @@ impl ServerSessions<'_> {
     /// Admits an admin connection, which requests reports or a pin.
     pub fn admit_guest(&mut self, now: Instant, stream: StreamId) -> Result<SessionId, ErrorCode> {
         let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
-        let guest = |member: &&Member<'_>| member.occupant == Occupant::Guest;
-        let has_room = self.members.iter().filter(guest).count() < self.limits.guests_max.into();
+        let is_admin = |member: &&Member<'_>| member.occupant == Occupant::Guest;
+        let has_room = self.members.iter().filter(is_admin).count() < self.limits.guests_max.into();
         match self.vacant_member().filter(|_| has_room) {
             Some(member) => {
                 self.members[member].occupy(now, Occupant::Guest, answerer.greeting());

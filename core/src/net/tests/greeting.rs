@@ -414,8 +414,8 @@ fn authenticated_connection_is_not_displaced() {
 
 #[test]
 fn probe_is_answered_and_opens_no_session() {
-    let knock = ClientSessionConfig { role: Role::Knock, ..client_config(cluster(), 1) };
-    with_nodes(cluster(), [knock], |server, [client]| {
+    let probe = ClientSessionConfig { role: Role::Knock, ..client_config(cluster(), 1) };
+    with_nodes(cluster(), [probe], |server, [client]| {
         let answer_probe = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
             assert_eq!(greeting.role, Role::Knock);
             server.answer_knock(NOW, stream);

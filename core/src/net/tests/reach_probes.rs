@@ -36,28 +36,28 @@ fn with_both(server: Cluster, run: impl FnOnce(&mut Knock<'_>, &mut ServerSessio
 }
 
 /// Feeds `bytes` to the prober and returns its output.
-fn feed(knock: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
+fn feed(probe: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     while !rest.is_empty() {
-        let space = knock.recv_space(STREAM);
+        let space = probe.recv_space(STREAM);
         let count = space.len().min(rest.len());
         if count == 0 {
             break;
         }
         space[..count].copy_from_slice(&rest[..count]);
-        knock.received(NOW, STREAM, count);
+        probe.received(NOW, STREAM, count);
         rest = &rest[count..];
     }
-    let output = knock.send_bytes(STREAM).to_vec();
-    knock.sent(STREAM, output.len());
+    let output = probe.send_bytes(STREAM).to_vec();
+    probe.sent(STREAM, output.len());
     output
 }
 
 /// Runs a probe until both sides are idle. Returns the greeting that the server received.
-fn run_probe(knock: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
+fn run_probe(probe: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
     server.accept(NOW, STREAM, [2; 16]).unwrap();
-    knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-    let mut output = feed(knock, &[]);
+    probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+    let mut output = feed(probe, &[]);
     let mut received = None;
     while !output.is_empty() {
         let mut answered = feed_server(server, STREAM, &output);
@@ -66,19 +66,19 @@ fn run_probe(knock: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<G
             answered.extend(drain_server(server, STREAM));
             received = Some(greeting);
         }
-        output = feed(knock, &answered);
+        output = feed(probe, &answered);
     }
     received
 }
 
 #[test]
 fn probe_is_answered_by_server_that_does_not_lead() {
-    with_both(cluster(), |knock, server| {
+    with_both(cluster(), |probe, server| {
         for _ in 0..3 {
-            let received = run_probe(knock, server).unwrap();
+            let received = run_probe(probe, server).unwrap();
             assert_eq!((received.role, received.nonce), (Role::Knock, [6; 16]));
-            assert_eq!(knock.poll_close(), Some((STREAM, End::Knocked)));
-            assert!(knock.is_idle());
+            assert_eq!(probe.poll_close(), Some((STREAM, End::Knocked)));
+            assert!(probe.is_idle());
             server.closed(STREAM);
             assert_eq!(server.poll_close(), Some((STREAM, End::Knocked)));
         }
@@ -87,47 +87,47 @@ fn probe_is_answered_by_server_that_does_not_lead() {
 
 #[test]
 fn probe_with_wrong_key_is_refused() {
-    with_both(Cluster { key: ClusterKey([8; 32]), ..cluster() }, |knock, server| {
-        assert_eq!(run_probe(knock, server), None);
+    with_both(Cluster { key: ClusterKey([8; 32]), ..cluster() }, |probe, server| {
+        assert_eq!(run_probe(probe, server), None);
         let end = End::Refused { error: ErrorCode::BadMac, proven: false };
-        assert_eq!(knock.poll_close(), Some((STREAM, end)));
+        assert_eq!(probe.poll_close(), Some((STREAM, end)));
     });
 }
 
 #[test]
 fn probe_ends_on_close_or_timeout() {
-    with_both(cluster(), |knock, _| {
-        knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-        knock.closed(StreamId(2));
-        assert!(knock.has(STREAM));
-        knock.closed(STREAM);
-        assert_eq!(knock.poll_close(), Some((STREAM, End::Closed)));
-        knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-        let deadline = knock.poll_timeout().unwrap();
-        knock.step(Instant(deadline.0 - 1));
-        assert_eq!(knock.poll_close(), None);
-        knock.step(deadline);
-        assert_eq!(knock.poll_close(), Some((STREAM, End::Late)));
+    with_both(cluster(), |probe, _| {
+        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        probe.closed(StreamId(2));
+        assert!(probe.has(STREAM));
+        probe.closed(STREAM);
+        assert_eq!(probe.poll_close(), Some((STREAM, End::Closed)));
+        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        let deadline = probe.poll_timeout().unwrap();
+        probe.step(Instant(deadline.0 - 1));
+        assert_eq!(probe.poll_close(), None);
+        probe.step(deadline);
+        assert_eq!(probe.poll_close(), Some((STREAM, End::Late)));
     });
 }
 
 #[test]
 fn corrupt_challenge_never_completes_probe() {
-    with_both(cluster(), |knock, server| {
+    with_both(cluster(), |probe, server| {
         server.accept(NOW, STREAM, [2; 16]).unwrap();
-        knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
-        let hello = feed(knock, &[]);
+        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        let hello = feed(probe, &[]);
         let challenge = feed_server(server, STREAM, &hello);
         for at in 0..challenge.len() {
-            knock.disconnect();
-            knock.poll_close();
-            knock.knock(NOW, STREAM, Term::NONE, [3; 16]);
+            probe.disconnect();
+            probe.poll_close();
+            probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
             let mut broken = challenge.clone();
             broken[at] ^= 1 << (at % 8);
             // Also send more bytes than the buffer holds.
             broken.extend(challenge.iter().cycle().take(1000));
-            feed(knock, &broken);
-            assert!(knock.poll_close().is_none_or(|(_, end)| end != End::Knocked));
+            feed(probe, &broken);
+            assert!(probe.poll_close().is_none_or(|(_, end)| end != End::Knocked));
         }
     });
 }

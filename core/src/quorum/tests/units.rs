@@ -106,12 +106,12 @@ fn answer<'m>(
     watcher.handle_completion(now, Completion { tag: request.tag, op: request.op, result });
 }
 
-fn disk(ballots: &[Ballot]) -> Vec<Option<Block>> {
+fn disk(records: &[Ballot]) -> Vec<Option<Block>> {
     let mut blocks = Vec::new();
     for slot in Slot::ALL {
         let mut block = Block::ZERO;
-        match ballots.iter().find(|ballot| ballot.slot == slot) {
-            Some(ballot) => ballot.emit(&mut block, &VOLUME, BASE),
+        match records.iter().find(|record| record.slot == slot) {
+            Some(record) => record.emit(&mut block, &VOLUME, BASE),
             None => emit_blank(&mut block, &VOLUME, BASE, slot),
         }
         blocks.push(Some(block));
@@ -136,7 +136,7 @@ fn only_the_newest_leader_that_listens_is_reported() {
         seq: 10 + round,
         incarnation: Incarnation::default(),
     };
-    for (ballots, expected) in [
+    for (records, expected) in [
         (&[][..], None),
         (&[old], Some(leader(0, 4))),
         (&[old, ballot(1, State::Elected, 5)], None),
@@ -147,8 +147,8 @@ fn only_the_newest_leader_that_listens_is_reported() {
         (&[ballot(0, State::Stopped, 4), ballot(1, State::Idle, 0)], None),
     ] {
         with_watcher(|watcher| {
-            assert_eq!(serve(watcher, Instant(MS), &disk(ballots)), SLOTS);
-            assert_eq!(watcher.leader(), expected, "{ballots:?}");
+            assert_eq!(serve(watcher, Instant(MS), &disk(records)), SLOTS);
+            assert_eq!(watcher.leader(), expected, "{records:?}");
         });
     }
 }

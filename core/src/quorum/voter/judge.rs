@@ -37,10 +37,10 @@ impl Voter<'_> {
                 Some(began)
             }
             Phase::Following { claim_at } => {
-                let quiet = self.others().filter_map(|ballot| {
-                    let active = ballot.state.is_active();
+                let quiet = self.others().filter_map(|record| {
+                    let active = record.state.is_active();
                     if active {
-                        self.scan.quiet_at(ballot.slot, timing).and_then(later)
+                        self.scan.quiet_at(record.slot, timing).and_then(later)
                     } else {
                         None
                     }
@@ -49,7 +49,7 @@ impl Voter<'_> {
                 earlier(earlier(Some(usual), later(next)), quiet.min())
             }
             Phase::Verifying { .. } => Some(began),
-            Phase::Leading(office) => match office.check {
+            Phase::Leading(leader) => match leader.check {
                 Some(Check::Waiting { at, .. }) => Some(at),
                 Some(Check::Clear(_)) | None => {
                     Some(began.plus(timing.lease().max(timing.backoff(self.reads_failed))))
@@ -76,8 +76,8 @@ impl Voter<'_> {
         others.filter_map(|slot| self.scan.sight(slot).ballot())
     }
 
-    fn wrote(&self, ballot: &Ballot) -> bool {
-        ballot.incarnation == self.identity.incarnation
+    fn wrote(&self, record: &Ballot) -> bool {
+        record.incarnation == self.identity.incarnation
     }
 
     /// Returns a configured slot, possibly the own one, whose state is unknown.
@@ -91,8 +91,8 @@ impl Voter<'_> {
     /// Returns true if the read of a configured voter's block failed.
     fn has_read_error(&self) -> bool {
         let configured = Slot::ALL.into_iter().filter(|slot| self.config.voters.contains(*slot));
-        let mut sights = configured.map(|slot| self.scan.sight(slot));
-        sights.any(|sight| matches!(sight, Sight::Unreadable(_)))
+        let mut views = configured.map(|slot| self.scan.sight(slot));
+        views.any(|view| matches!(view, Sight::Unreadable(_)))
     }
 
     pub(super) fn on_scan(&mut self, now: Instant) {
@@ -122,9 +122,9 @@ impl Voter<'_> {
     /// Updates `highest_round`, `confirmed` and the read failure state from the last scan.
     fn record_scan(&mut self) {
         for slot in Slot::ALL {
-            if let Some(ballot) = self.scan.sight(slot).ballot() {
-                self.highest_round = self.highest_round.max(ballot.highest_round);
-                self.confirmed = self.confirmed.max(ballot.confirmed);
+            if let Some(record) = self.scan.sight(slot).ballot() {
+                self.highest_round = self.highest_round.max(record.highest_round);
+                self.confirmed = self.confirmed.max(record.confirmed);
             }
         }
         match self.unknown_slot() {
@@ -143,7 +143,7 @@ impl Voter<'_> {
 
     /// Returns the reason why this voter must not continue, if the last scan shows one.
     fn refusal(&self) -> Option<Refusal> {
-        let newest = self.others().map(|ballot| ballot.config_gen).max();
+        let newest = self.others().map(|record| record.config_gen).max();
         if let Some(config_gen) = newest.filter(|newest| *newest > self.config.config_gen) {
             return Some(Refusal::OutdatedConfig(config_gen));
         }
@@ -156,7 +156,7 @@ impl Voter<'_> {
                 }
                 let changed = since? != self.scan.unchanged_since(self.config.slot)?;
                 // A failed first write may still have reached the device.
-                let ours = own.ballot().is_some_and(|ballot| self.wrote(ballot));
+                let ours = own.ballot().is_some_and(|record| self.wrote(record));
                 (changed && !ours).then_some(Refusal::SlotInUse)
             }
             Phase::Joining { .. } | Phase::Stopping { .. } | Phase::Ended(_) => None,
@@ -167,7 +167,7 @@ impl Voter<'_> {
             | Phase::Leading(_)
             | Phase::Draining { .. }
             | Phase::Resigning { .. } => match own {
-                Sight::Valid(ballot) if self.wrote(ballot) => None,
+                Sight::Valid(record) if self.wrote(record) => None,
                 // The first write became durable while this scan was in progress.
                 _ if self.scan.began() < self.joined_at => None,
                 Sight::Valid(_) | Sight::Blank => Some(Refusal::SlotInUse),
@@ -195,12 +195,12 @@ impl Voter<'_> {
     fn on_scan_watching(&mut self) {
         let slot = self.config.slot;
         let since = self.scan.unchanged_since(slot);
-        let is_damaged = matches!(self.scan.sight(slot), Sight::Invalid(_));
+        let is_corrupt = matches!(self.scan.sight(slot), Sight::Invalid(_));
         // The next read that is not corrupt restarts the observation.
-        self.phase = Phase::Watching { since: since.filter(|_| !is_damaged) };
+        self.phase = Phase::Watching { since: since.filter(|_| !is_corrupt) };
         let Identity { vouched, exclusion, .. } = self.identity;
         let is_last_user_dead = vouched == Vouched::Anyone || exclusion == Exclusion::Volume;
-        if is_damaged && !is_last_user_dead {
+        if is_corrupt && !is_last_user_dead {
             // A voter running in the slot would repair the block soon, and the next read may find
             // it valid.
             let timeout = self.config.timing.observe();
@@ -238,26 +238,26 @@ impl Voter<'_> {
     }
 
     /// Returns true if the last scan proves that an active voter's lease has expired.
-    fn is_lease_expired(&self, ballot: &Ballot) -> bool {
+    fn is_lease_expired(&self, record: &Ballot) -> bool {
         if is_active(Mutant::EvictByOwnClock) {
             return self.scan.began().since(self.joined_at) >= self.config.timing.observe();
         }
-        self.scan.is_quiet(ballot.slot, &self.config.timing)
+        self.scan.is_quiet(record.slot, &self.config.timing)
     }
 
     /// Returns true if another voter may be leading or about to lead.
     fn has_live_leader(&self) -> bool {
-        self.others().any(|ballot| ballot.state.is_active() && !self.is_lease_expired(ballot))
+        self.others().any(|record| record.state.is_active() && !self.is_lease_expired(record))
     }
 
     /// Returns another live voter that more mounts can reach than this one.
     fn better_reached(&self) -> Option<Slot> {
-        let better = |ballot: &&Ballot| {
-            ballot.mounts > self.mounts
-                && ballot.state != State::Stopped
-                && !self.scan.is_quiet(ballot.slot, &self.config.timing)
+        let better = |record: &&Ballot| {
+            record.mounts > self.mounts
+                && record.state != State::Stopped
+                && !self.scan.is_quiet(record.slot, &self.config.timing)
         };
-        self.others().find(better).map(|ballot| ballot.slot)
+        self.others().find(better).map(|record| record.slot)
     }
 
     fn on_scan_following(&mut self, now: Instant, claim_at: Option<Instant>) {
@@ -300,7 +300,7 @@ impl Voter<'_> {
             let other = slot != self.config.slot && self.config.voters.contains(slot);
             let gone = match self.scan.sight(slot) {
                 Sight::Blank => true,
-                Sight::Valid(ballot) => ballot.state == State::Stopped,
+                Sight::Valid(record) => record.state == State::Stopped,
                 Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => false,
             };
             other && !gone
@@ -308,16 +308,16 @@ impl Voter<'_> {
     }
 
     /// Returns true if the record belongs to a configured voter that is still writing.
-    pub(super) fn is_live(&self, ballot: &Ballot) -> bool {
-        self.config.voters.contains(ballot.slot)
-            && ballot.state != State::Stopped
-            && !self.scan.is_quiet(ballot.slot, &self.config.timing)
+    pub(super) fn is_live(&self, record: &Ballot) -> bool {
+        self.config.voters.contains(record.slot)
+            && record.state != State::Stopped
+            && !self.scan.is_quiet(record.slot, &self.config.timing)
     }
 
     /// Returns the number of live configured voters in lower slots.
     fn rank(&self) -> u32 {
         let before =
-            self.others().filter(|ballot| ballot.slot < self.config.slot && self.is_live(ballot));
+            self.others().filter(|record| record.slot < self.config.slot && self.is_live(record));
         before.fold(0, |rank, _| rank + 1)
     }
 
@@ -351,8 +351,8 @@ impl Voter<'_> {
     /// Evaluates a scan that started after the claim became durable.
     fn on_scan_verifying(&mut self, now: Instant, term: Term, lease_end: Instant) {
         let own = self.scan.sight(self.config.slot).ballot();
-        let is_claim_intact = own.is_some_and(|ballot| ballot.seq == self.seq);
-        let rivalled = self.others().any(|ballot| ballot.term.round() >= term.round());
+        let is_claim_intact = own.is_some_and(|record| record.seq == self.seq);
+        let rivalled = self.others().any(|record| record.term.round() >= term.round());
         if !is_claim_intact || rivalled || self.has_live_leader() || self.unknown_slot().is_some() {
             self.withdraw(now);
         } else {
@@ -373,18 +373,18 @@ impl Voter<'_> {
 
     fn on_scan_leading(&mut self, now: Instant) {
         let (began, unreadable) = (self.scan.began(), self.has_read_error());
-        if let Phase::Leading(office) = &mut self.phase
+        if let Phase::Leading(leader) = &mut self.phase
             && !unreadable
         {
-            office.read_at = office.read_at.max(began);
+            leader.read_at = leader.read_at.max(began);
         }
         let Phase::Leading(Office { term, check, outnumbered_since, .. }) = self.phase else {
             return;
         };
-        let later = |ballot: &&Ballot| {
-            ballot.term.round() > term.round() || ballot.held.round() == term.round()
+        let later = |record: &&Ballot| {
+            record.term.round() > term.round() || record.held.round() == term.round()
         };
-        let by = self.others().find(later).map(|ballot| ballot.term);
+        let by = self.others().find(later).map(|record| record.term);
         if let Some(by) = by {
             self.depose(now, Loss::LaterClaim(by));
             return;
@@ -408,20 +408,20 @@ impl Voter<'_> {
             }
             other => other,
         };
-        if let Phase::Leading(office) = &mut self.phase {
-            office.outnumbered_since = since;
-            office.check = check;
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.outnumbered_since = since;
+            leader.check = check;
         }
     }
 
     /// Ends a term or a claim whose lease has expired.
     pub(super) fn expire(&mut self, now: Instant) {
         match &self.phase {
-            Phase::Leading(office) if now >= office.lease_end => {
+            Phase::Leading(leader) if now >= leader.lease_end => {
                 self.depose(now, Loss::LeaseOver);
             }
-            Phase::Leading(office)
-                if now.since(office.read_at) >= self.config.timing.scan_failure_timeout() =>
+            Phase::Leading(leader)
+                if now.since(leader.read_at) >= self.config.timing.scan_failure_timeout() =>
             {
                 self.depose(now, Loss::Blind);
             }

@@ -119,13 +119,13 @@ impl<'m> Voter<'m> {
             self.device_check.begin();
             return self.poll_device_check();
         }
-        let ballot = self.ballot(desired);
+        let record = self.ballot(desired);
         let block = self.own.take().expect("the buffer is free while no write is in flight");
-        ballot.emit(block, &self.config.volume, self.config.base);
-        self.seq = ballot.seq;
+        record.emit(block, &self.config.volume, self.config.base);
+        self.seq = record.seq;
         self.writes += 1;
         self.written_at = now;
-        let Ballot { state, term, leaving, .. } = ballot;
+        let Ballot { state, term, leaving, .. } = record;
         self.writing = Writing::Write(Sent { state, term, leaving, at: now });
         let blkno = self.config.slot.blkno(self.config.base);
         Some(self.request(WRITE, BlockOp::Write(blkno, block)))
@@ -158,7 +158,7 @@ impl<'m> Voter<'m> {
             incarnation: self.identity.incarnation,
             host: self.identity.host,
             boot: self.identity.boot,
-            endpoint: self.office().and_then(|office| office.endpoint),
+            endpoint: self.office().and_then(|leader| leader.endpoint),
             leaving: self.leaving,
             vacant: desired.state == State::Stopped && held != Term::NONE && held == self.vacated,
         }
@@ -252,12 +252,12 @@ impl<'m> Voter<'m> {
                     self.become_leader(now, term, lease_end);
                 }
             }
-            Phase::Leading(office) => {
-                if sent.term == office.term {
-                    office.lease_end = office.lease_end.max(lease_end);
-                    if sent.state == State::Listening && !office.listening {
-                        office.listening = true;
-                        let term = office.term;
+            Phase::Leading(leader) => {
+                if sent.term == leader.term {
+                    leader.lease_end = leader.lease_end.max(lease_end);
+                    if sent.state == State::Listening && !leader.listening {
+                        leader.listening = true;
+                        let term = leader.term;
                         self.notify(Notice::Listening(term));
                     }
                 }

@@ -67,16 +67,16 @@ impl Card {
     /// Builds the information that a node sends about itself, including [`Program::CURRENT`].
     #[must_use]
     pub fn new(host: &[u8], at: &[u8], clock_ms: u64) -> Card {
-        let mut card =
+        let mut info =
             Card { client: 0.into(), clock_ms: clock_ms.into(), host: [0; 64], at: [0; 176] };
-        let host = &host[..host.len().min(card.host.len())];
-        card.host[..host.len()].copy_from_slice(host);
+        let host = &host[..host.len().min(info.host.len())];
+        info.host[..host.len()].copy_from_slice(host);
         let at = &at[at.len().saturating_sub(PATH_BYTES_MAX)..];
-        card.at[..at.len()].copy_from_slice(at);
-        let (version, incompat) = card.at[PATH_BYTES_MAX + 1..].split_at_mut(3);
+        info.at[..at.len()].copy_from_slice(at);
+        let (version, incompat) = info.at[PATH_BYTES_MAX + 1..].split_at_mut(3);
         version.copy_from_slice(&Program::CURRENT.version);
         incompat.copy_from_slice(&Program::CURRENT.incompat.to_le_bytes());
-        card
+        info
     }
 
     /// The sender's program. Returns [`None`] for version 0.1, which fills these bytes with the
@@ -123,11 +123,11 @@ impl Content<'_> for Card {
     const RECORDS: &'static [Structure] = &[Structure::of::<Card>()];
 
     fn parse(payload: &[u8]) -> Result<Card, Malformed> {
-        let card: &Card = whole(payload)?;
-        if card.client.get() != 0 {
+        let info: &Card = whole(payload)?;
+        if info.client.get() != 0 {
             return Err(Malformed::Range);
         }
-        Ok(*card)
+        Ok(*info)
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -142,9 +142,9 @@ pub struct CardList<'p>(&'p [Card]);
 impl<'p> CardList<'p> {
     /// Returns [`None`] if the entries are too many or out of order.
     #[must_use]
-    pub fn new(cards: &'p [Card]) -> Option<CardList<'p>> {
-        let is_ordered = cards.is_sorted_by(|a, b| a.client.get() < b.client.get());
-        (cards.len() <= CARDS_MAX && is_ordered).then_some(CardList(cards))
+    pub fn new(entries: &'p [Card]) -> Option<CardList<'p>> {
+        let is_ordered = entries.is_sorted_by(|a, b| a.client.get() < b.client.get());
+        (entries.len() <= CARDS_MAX && is_ordered).then_some(CardList(entries))
     }
 
     /// The entries.
@@ -159,8 +159,8 @@ impl<'p> Content<'p> for CardList<'p> {
     const RECORDS: &'static [Structure] = &[Structure::of::<Card>()];
 
     fn parse(payload: &'p [u8]) -> Result<CardList<'p>, Malformed> {
-        let cards = <[Card]>::ref_from_bytes(payload).map_err(|_| Malformed::Length)?;
-        CardList::new(cards).ok_or(Malformed::Range)
+        let entries = <[Card]>::ref_from_bytes(payload).map_err(|_| Malformed::Length)?;
+        CardList::new(entries).ok_or(Malformed::Range)
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -188,43 +188,43 @@ mod tests {
     fn program_follows_path_of_any_length() {
         for len in 0..200 {
             let path = &[b'p'; 200][..len];
-            let card = Card::parse(Card::new(b"web1", path, 1).as_bytes()).unwrap();
-            assert_eq!(card.program(), Some(Program::CURRENT), "{len}");
+            let info = Card::parse(Card::new(b"web1", path, 1).as_bytes()).unwrap();
+            assert_eq!(info.program(), Some(Program::CURRENT), "{len}");
             // Version 0.1 reads the path in the same way: up to the first NUL.
-            assert_eq!(card.at(), &path[..len.min(164)]);
+            assert_eq!(info.at(), &path[..len.min(164)]);
         }
     }
 
     #[test]
     fn version_0_1_path_is_never_taken_for_a_program() {
         for len in 0..=176 {
-            let mut card = Card::new_zeroed();
-            card.at[..len].fill(b'p');
-            assert_eq!((card.program(), card.at().len()), (None, len));
+            let mut info = Card::new_zeroed();
+            info.at[..len].fill(b'p');
+            assert_eq!((info.program(), info.at().len()), (None, len));
         }
     }
 
     #[test]
     fn program_has_fixed_encoding() {
-        let mut card = Card::new_zeroed();
-        card.at[164..].copy_from_slice(&[0, 1, 2, 3, 0x11, 0, 0, 0, 0, 0, 0, 0x80]);
+        let mut info = Card::new_zeroed();
+        info.at[164..].copy_from_slice(&[0, 1, 2, 3, 0x11, 0, 0, 0, 0, 0, 0, 0x80]);
         let expected = Program { version: [1, 2, 3], incompat: 1 << 63 | 0x11 };
-        assert_eq!(card.program(), Some(expected));
+        assert_eq!(info.program(), Some(expected));
     }
 
     #[test]
     fn list_may_start_with_leader_entry() {
-        let cards = [Card::new(b"", b"", 0), Card::SAMPLE];
-        assert_eq!(CardList::parse(cards.as_bytes()).unwrap().cards(), cards);
+        let entries = [Card::new(b"", b"", 0), Card::SAMPLE];
+        assert_eq!(CardList::parse(entries.as_bytes()).unwrap().cards(), entries);
     }
 
     #[test]
     fn long_host_name_keeps_head_and_long_path_keeps_tail() {
         let (host, at) = ([b'h'; 100], [&b"/first"[..], &[b'a'; 170], b"/last"].concat());
-        let card = Card::new(&host, &at, 1);
-        assert_eq!(card.host(), &host[..64]);
-        assert!(card.at().len() == 164 && card.at().ends_with(b"/last"));
-        let card = Card::new(b"web1", b"/data", 1);
-        assert_eq!((card.host(), card.at()), (&b"web1"[..], &b"/data"[..]));
+        let info = Card::new(&host, &at, 1);
+        assert_eq!(info.host(), &host[..64]);
+        assert!(info.at().len() == 164 && info.at().ends_with(b"/last"));
+        let info = Card::new(b"web1", b"/data", 1);
+        assert_eq!((info.host(), info.at()), (&b"web1"[..], &b"/data"[..]));
     }
 }

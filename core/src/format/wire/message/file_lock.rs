@@ -23,9 +23,9 @@ record! {
         request: U64,
         /// The PID, on its own host, of the process that took the lock.
         pid: U32,
-        /// From clients: 1 Try, 2 Wait, 3 Test, 4 Give, 5 Cancel, 6 Held, 7 Alone, 8 Yield, 9
-        /// Reported. From the server: 1 Done, 2 Granted, 3 Refused, 4 Free, 5 Waits, 6 Decide, 7
-        /// Full, 8 Deadlock, 9 Recall.
+        /// From clients: 1 Try, 2 Wait, 3 Test, 4 Unlock, 5 Cancel, 6 Held, 7 Delegated, 8 Return,
+        /// 9 Reported. From the server: 1 Done, 2 Granted, 3 Refused, 4 Free, 5 Queued, 6 Delegate,
+        /// 7 Full, 8 Deadlock, 9 Recall.
         what: u8,
         /// 1 for flock(2) locks, 2 for fcntl(2) locks.
         family: u8,

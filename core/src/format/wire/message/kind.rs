@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! /// Description of the request.
-//! Name = number, manner, (what: Request) -> (what: Answer);
+//! Name = number, properties, (what: Request) -> (what: Answer);
 //! ```
 //!
 //! A request or reply without a payload is `()`. Otherwise the parentheses contain a descriptive
@@ -28,34 +28,34 @@ pub enum Window {
 
 /// The session properties of a request kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Manner {
+pub(super) struct Properties {
     pub(super) window: Window,
-    pub(super) is_of_one_term: bool,
-    pub(super) is_for_guests: bool,
+    pub(super) is_term_scoped: bool,
+    pub(super) is_for_admin: bool,
     pub(super) is_last: bool,
 }
 
 /// One outstanding request at a time.
-pub(super) const ONE: Manner =
-    Manner { window: Window::One, is_of_one_term: false, is_for_guests: false, is_last: false };
+pub(super) const ONE: Properties =
+    Properties { window: Window::One, is_term_scoped: false, is_for_admin: false, is_last: false };
 
 /// Several outstanding requests at a time.
-pub(super) const SHARED: Manner = Manner { window: Window::Shared, ..ONE };
+pub(super) const SHARED: Properties = Properties { window: Window::Shared, ..ONE };
 
-impl Manner {
+impl Properties {
     /// The request is valid only within the term of the leader that sends or receives it.
-    pub(super) const fn of_one_term(self) -> Manner {
-        Manner { is_of_one_term: true, ..self }
+    pub(super) const fn term_scoped(self) -> Properties {
+        Properties { is_term_scoped: true, ..self }
     }
 
     /// The request is also allowed on admin connections.
-    pub(super) const fn for_guests(self) -> Manner {
-        Manner { is_for_guests: true, ..self }
+    pub(super) const fn for_admin(self) -> Properties {
+        Properties { is_for_admin: true, ..self }
     }
 
     /// The request is the last of its session.
-    pub(super) const fn and_last(self) -> Manner {
-        Manner { is_last: true, ..self }
+    pub(super) const fn and_last(self) -> Properties {
+        Properties { is_last: true, ..self }
     }
 }
 
@@ -63,11 +63,11 @@ impl Manner {
 macro_rules! messages {
     ($(
         $(#[$requests_meta:meta])* $Requests:ident,
-        $(#[$answers_meta:meta])* $Answers:ident, asked by $asker:ident {
+        $(#[$answers_meta:meta])* $Answers:ident, sent by $sender:ident {
             $(
                 $(#[$meta:meta])*
-                $name:ident = $number:literal, $manner:expr,
-                ($($asked:ident: $request:ty)?) -> ($($told:ident: $answer:ty)?);
+                $name:ident = $number:literal, $properties:expr,
+                ($($request_name:ident: $request:ty)?) -> ($($answer_name:ident: $answer:ty)?);
             )*
         }
     )*) => {
@@ -86,30 +86,30 @@ macro_rules! messages {
             /// The party that sends requests of this kind.
             #[must_use]
             pub const fn asker(self) -> Party {
-                match self { $($( Kind::$name => Party::$asker, )*)* }
+                match self { $($( Kind::$name => Party::$sender, )*)* }
             }
 
-            const fn manner(self) -> Manner {
-                match self { $($( Kind::$name => $manner, )*)* }
+            const fn properties(self) -> Properties {
+                match self { $($( Kind::$name => $properties, )*)* }
             }
 
             /// The size bounds of a request's payload.
             #[must_use]
             pub const fn request_bytes(self) -> Bytes {
-                match self.asker() { $( Party::$asker => $Requests::bytes(self), )* }
+                match self.asker() { $( Party::$sender => $Requests::bytes(self), )* }
             }
 
             /// The size bounds of a reply's payload.
             #[must_use]
             pub const fn answer_bytes(self) -> Bytes {
-                match self.asker() { $( Party::$asker => $Answers::bytes(self), )* }
+                match self.asker() { $( Party::$sender => $Answers::bytes(self), )* }
             }
 
             /// The structures in requests of this kind, and in their replies.
             #[must_use]
             pub const fn records(self) -> [&'static [Structure]; 2] {
                 match self.asker() {
-                    $( Party::$asker => [$Requests::records(self), $Answers::records(self)], )*
+                    $( Party::$sender => [$Requests::records(self), $Answers::records(self)], )*
                 }
             }
         }
@@ -117,14 +117,14 @@ macro_rules! messages {
         $(
             messages! { @payloads
                 $(#[$requests_meta])* $Requests {
-                    $( $(#[$meta])* $name ($($asked: $request)?) )*
+                    $( $(#[$meta])* $name ($($request_name: $request)?) )*
                 }
             }
             messages! { @payloads
                 $(#[$answers_meta])* $Answers {
                     $(
                         #[doc = concat!("Answers [`Kind::", stringify!($name), "`].")]
-                        $name ($($told: $answer)?)
+                        $name ($($answer_name: $answer)?)
                     )*
                 }
             }

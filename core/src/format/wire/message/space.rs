@@ -1,4 +1,4 @@
-//! Payloads about transactions, runs and space.
+//! Payloads for transactions, runs and loans.
 
 use super::super::{Malformed, named, reserved, take, whole};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -10,20 +10,20 @@ use crate::record;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
-/// Most runs of a transaction.
+/// Maximum number of runs in a transaction.
 pub const RUNS_MAX: usize = 8;
-/// Most extents of its loans that a transaction uses.
+/// Maximum number of loan extents that a transaction uses.
 pub const USED_MAX: usize = 128;
-/// Most extents that a transaction frees.
+/// Maximum number of extents that a transaction frees.
 pub const FREED_MAX: usize = 254;
-/// Most extents that are lent at once: as many as leave the answer room in the value of a tree's
-/// item, where the client's record keeps it.
+/// Maximum number of extents lent at once. The reply must fit in a btree value, because the
+/// client's record stores it.
 pub const LOAN_EXTENTS_MAX: usize = 48;
-/// Most extents that one loan request gives back.
+/// Maximum number of extents that one loan request returns.
 pub const RETURNED_MAX: usize = 64;
 
 record! {
-    /// Where the manifest is.
+    /// The location of the manifest.
     pub struct RootRecord [32] {
         /// The commit that wrote it.
         commit: U64,
@@ -37,102 +37,102 @@ record! {
         reserved: [u8; 7],
     }
 
-    /// Part of a pool: blocks, or numbers.
+    /// An extent of a pool: blocks or numbers.
     pub struct PoolPartRecord [16] {
-        /// The first.
+        /// The first block or number.
         start: U64,
-        /// How many.
+        /// The length.
         count: U32,
-        /// What they are: a [`Pool`].
+        /// The [`Pool`] that the extent belongs to.
         pool: u8,
         /// Zero.
         reserved: [u8; 3],
     }
 
-    /// A sorted run that was written, as the manifest is to name it.
+    /// A newly written run, to be added to the manifest.
     pub struct RunRecord [256] {
-        /// Its id from the client's loan, where it stands, and its keys.
+        /// The run's ID from the client's loan, its location and its key ranges.
         entry: ManifestEntry,
         /// Zero.
         reserved: [u8; 8],
     }
 
-    /// Stands before the lists of a transaction: runs, extents used, extents freed.
+    /// The header of a transaction. Three lists follow: runs, used extents and freed extents.
     pub struct TransactionRecord [32] {
-        /// Number of this transaction of the client, from 1.
+        /// The client's transaction number, from 1.
         number: U64,
-        /// Its place among all clients' transactions, as it was opened.
+        /// The cluster-wide sequence number, assigned when the transaction was opened.
         seq: U64,
-        /// The manifest it was written over.
+        /// The commit of the manifest that the transaction is based on.
         root_commit: U64,
-        /// Runs.
+        /// Number of runs.
         runs: U16,
-        /// Extents of loans used.
+        /// Number of extents used from loans.
         used: U16,
-        /// Extents freed.
+        /// Number of extents freed.
         freed: U16,
-        /// How many more entries of the client's journal are void with it.
+        /// Number of journal entries that the transaction voids; 0 without a journal.
         entries: U16,
     }
 
-    /// Stands before the extents that a transaction's answer lends.
+    /// The reply to a transaction.
     pub struct TransactionDoneRecord [56] {
-        /// The transaction.
+        /// The client's transaction number.
         number: U64,
-        /// The client's next transaction, which is open from now on.
+        /// The sequence number of the client's next transaction, which is now open.
         seq_next: U64,
-        /// No change that is still to become durable bears this number, or an earlier one.
+        /// All changes with this sequence number or a lower one are durable.
         seq_stable: U64,
-        /// The manifest with the transaction in it.
+        /// The manifest that includes the transaction.
         root: RootRecord,
     }
 
-    /// Stands before the extents that a loan request gives back.
+    /// The header of a loan request. The returned extents follow.
     pub struct LoanRequestRecord [32] {
-        /// Number of this request of the client, from 1.
+        /// The client's loan request number, from 1.
         number: U64,
-        /// Blocks wanted for file data.
+        /// Blocks requested for file data.
         data_blocks: U32,
-        /// Blocks wanted for runs.
+        /// Blocks requested for runs.
         run_blocks: U32,
-        /// Inode numbers wanted.
+        /// Inode numbers requested.
         inodes: U32,
-        /// Run ids wanted.
+        /// Run IDs requested.
         run_ids: U32,
-        /// Extents given back.
+        /// Number of extents returned.
         returned: U16,
-        /// Blocks wanted for a journal.
+        /// Blocks requested for a journal.
         journal_blocks: U16,
-        /// What the blocks are for: a [`LoanPurpose`].
+        /// A [`LoanPurpose`].
         purpose: u8,
         /// Zero.
         reserved: [u8; 3],
     }
 
-    /// Stands before the extents that are lent.
+    /// The header of a loan. The lent extents follow.
     pub struct LoanRecord [16] {
-        /// The request.
+        /// The number of the request.
         number: U64,
-        /// Extents lent.
+        /// Number of extents lent.
         extents: U16,
         /// Zero.
         reserved: [u8; 6],
     }
 
-    /// Where the manifest is, and what is visible.
+    /// The current manifest and sequence numbers.
     pub struct RootNowRecord [48] {
         /// The newest durable manifest.
         root: RootRecord,
-        /// No change that is still to become durable bears this number, or an earlier one.
+        /// All changes with this sequence number or a lower one are durable.
         seq_stable: U64,
-        /// The transaction that the asking client has open.
+        /// The requesting client's open transaction.
         seq_open: U64,
     }
 }
 
 pub use crate::format::records::Pool;
 
-/// A pool that clients are told of: the space of a compaction comes and goes with it.
+/// Parses a pool. Compaction space is invalid here: it is lent and returned with its compaction.
 fn pool(raw: u8) -> Result<Pool, Malformed> {
     match Pool::parse(raw) {
         Ok(Pool::Compaction) | Err(_) => Err(Malformed::Value),
@@ -140,7 +140,7 @@ fn pool(raw: u8) -> Result<Pool, Malformed> {
     }
 }
 
-/// Where the manifest is.
+/// The location of the manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ManifestRoot {
     /// The commit that wrote it.
@@ -178,7 +178,7 @@ impl ManifestRoot {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl ManifestRoot {
     pub(in crate::format::wire) fn sample() -> ManifestRoot {
@@ -186,15 +186,15 @@ impl ManifestRoot {
     }
 }
 
-/// Where the manifest is, and what is visible.
+/// The current manifest and sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RootNow {
     /// The newest durable manifest.
     pub root: ManifestRoot,
     /// No transaction up to this one is open.
     pub seq_stable: Seq,
-    /// The transaction that the asking client has open: how it learns of its first. Means nothing
-    /// while an answer to a transaction is under way.
+    /// The requesting client's open transaction, which is how it learns of its first. Not valid
+    /// while the reply to a transaction is in flight.
     pub seq_open: Seq,
 }
 
@@ -218,7 +218,7 @@ impl Content<'_> for RootNow {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl RootNow {
     pub(in crate::format::wire) fn sample() -> RootNow {
@@ -226,19 +226,19 @@ impl RootNow {
     }
 }
 
-/// Part of a pool.
+/// An extent of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolPart {
-    /// What it consists of.
+    /// The pool.
     pub pool: Pool,
-    /// The first.
+    /// The first block or number.
     pub start: u64,
-    /// How many; at least one, and the last exists.
+    /// The length: at least 1, and the last number does not overflow.
     pub count: u32,
 }
 
 impl PoolPartRecord {
-    /// This part, as it travels.
+    /// Builds the wire form of an extent.
     #[must_use]
     pub fn new(part: PoolPart) -> PoolPartRecord {
         PoolPartRecord {
@@ -258,29 +258,29 @@ impl PoolPartRecord {
     }
 }
 
-/// Some parts of pools, each one checked. They may overlap.
+/// A list of validated pool extents. They may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PoolParts<'p>(&'p [PoolPartRecord]);
 
 impl<'p> PoolParts<'p> {
-    /// These parts, if each is in order.
+    /// Validates each record.
     pub fn new(parts: &'p [PoolPartRecord]) -> Result<PoolParts<'p>, Malformed> {
         parts.iter().try_for_each(|part| part.parse().map(|_| ()))?;
         Ok(PoolParts(parts))
     }
 
-    /// The parts.
+    /// The extents.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = PoolPart> + use<'p> {
-        self.0.iter().map(|part| part.parse().expect("checked when this was made"))
+        self.0.iter().map(|part| part.parse().expect("validated by `new`"))
     }
 
-    /// The parts, as they travel.
+    /// The extents in wire form.
     #[must_use]
     pub fn records(&self) -> &'p [PoolPartRecord] {
         self.0
     }
 
-    /// How many.
+    /// Number of extents.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -303,7 +303,7 @@ impl<'p> PoolParts<'p> {
 }
 
 impl RunRecord {
-    /// This run, as it travels.
+    /// Builds the wire form of a run.
     #[must_use]
     pub fn new(entry: &ManifestEntry) -> RunRecord {
         RunRecord { entry: *entry, reserved: [0; 8] }
@@ -316,7 +316,7 @@ impl RunRecord {
     }
 }
 
-/// Checks that this can be a run of the largest volume.
+/// Validates a manifest entry against the maximum volume size.
 pub(super) fn run_entry(entry: &ManifestEntry) -> Result<(), Malformed> {
     entry.check(BLOCKS_MAX).map_err(|what| match what {
         Corruption::Reserved => Malformed::Reserved,
@@ -332,28 +332,28 @@ pub(super) fn run_entry(entry: &ManifestEntry) -> Result<(), Malformed> {
     })
 }
 
-/// What a client transaction wrote, all to be recorded in one commit.
+/// A client transaction, which the server records in one commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transaction<'p> {
-    /// Number of this transaction of the client, from 1: the durable number that makes it happen
-    /// once, whatever number of servers it is sent to.
+    /// The client's transaction number, from 1. It is stored durably, so the transaction is
+    /// executed once even if it is sent to several servers.
     pub number: u64,
-    /// Its place among all clients' transactions.
+    /// The cluster-wide sequence number.
     pub seq: Seq,
-    /// The manifest it was written over.
+    /// The commit of the manifest that the transaction is based on.
     pub root_commit: CommitNo,
     pub(crate) runs: &'p [RunRecord],
-    /// What it used of the client's loans of data blocks and inode numbers. Its runs say themselves
-    /// which blocks and numbers they have.
+    /// The data blocks and inode numbers used from the client's loans. The blocks and IDs of runs
+    /// are given by the runs themselves.
     pub used: PoolParts<'p>,
-    /// What it freed.
+    /// The freed extents.
     pub freed: PoolParts<'p>,
-    /// How many more entries of the client's journal are void with it.
+    /// Number of journal entries that the transaction voids.
     pub entries: u16,
 }
 
 impl<'p> Transaction<'p> {
-    /// A transaction, if its lists are within their bounds and each run is in order.
+    /// Builds a transaction, checking the length of its lists and each run.
     pub fn new(
         number: u64,
         seq: Seq,
@@ -372,7 +372,7 @@ impl<'p> Transaction<'p> {
         Ok(Transaction { number, seq, root_commit, runs, used, freed, entries: 0 })
     }
 
-    /// The runs. Each can be one of the largest volume; whether it can of this one, is not checked.
+    /// The runs. They have been validated only against the maximum volume size.
     pub fn runs(&self) -> impl ExactSizeIterator<Item = &'p ManifestEntry> + Clone + use<'p> {
         self.runs.iter().map(|run| &run.entry)
     }
@@ -415,7 +415,7 @@ impl<'p> Content<'p> for Transaction<'p> {
     }
 }
 
-/// A transaction is durable.
+/// The reply to a transaction, sent once it is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransactionDone {
     /// The transaction.
@@ -424,7 +424,7 @@ pub struct TransactionDone {
     pub seq_next: Seq,
     /// No transaction up to this one is open.
     pub seq_stable: Seq,
-    /// The manifest with the transaction in it.
+    /// The manifest that includes the transaction.
     pub root: ManifestRoot,
 }
 
@@ -452,7 +452,7 @@ impl Content<'_> for TransactionDone {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl TransactionDone {
     pub(in crate::format::wire) fn sample() -> TransactionDone {
@@ -461,7 +461,7 @@ impl TransactionDone {
     }
 }
 
-/// What a loan is for. It decides which [reserves](crate::store::reserves) the loan may use.
+/// The purpose of a loan. It decides which [reserves](crate::store::reserves) the loan may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum LoanPurpose {
@@ -491,26 +491,26 @@ impl LoanPurpose {
     }
 }
 
-/// A client wants to borrow, and gives back.
+/// A request to borrow space and numbers, and to return unused ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoanRequest<'p> {
-    /// Number of this loan request of the client, from 1: the durable number that makes it happen
-    /// once, whatever number of servers it is sent to.
+    /// The client's loan request number, from 1. It is stored durably, so the request is executed
+    /// once even if it is sent to several servers.
     pub number: u64,
-    /// Blocks wanted for file data.
+    /// Blocks requested for file data.
     pub data_blocks: u32,
-    /// Blocks wanted for runs.
+    /// Blocks requested for runs.
     pub run_blocks: u32,
-    /// Inode numbers wanted.
+    /// Inode numbers requested.
     pub inodes: u32,
-    /// Run ids wanted.
+    /// Run IDs requested.
     pub run_ids: u32,
-    /// Blocks wanted for a journal. They are lent beside something else only, in one extent, and
-    /// the numbers for its runs come next in the answer.
+    /// Blocks requested for a journal. They are lent only together with something else, as one
+    /// extent, and the journal's run IDs follow them in the reply.
     pub journal_blocks: u16,
-    /// What the blocks are for.
+    /// The purpose of the blocks.
     pub purpose: LoanPurpose,
-    /// What is given back.
+    /// The returned extents.
     pub returned: PoolParts<'p>,
 }
 
@@ -552,7 +552,7 @@ impl<'p> Content<'p> for LoanRequest<'p> {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl<'p> LoanRequest<'p> {
     pub(in crate::format::wire) fn sample(returned: PoolParts<'p>) -> LoanRequest<'p> {
@@ -569,12 +569,12 @@ impl<'p> LoanRequest<'p> {
     }
 }
 
-/// What a client is lent.
+/// The reply to a loan request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Loan<'p> {
-    /// The request.
+    /// The number of the request.
     pub number: u64,
-    /// What the client is lent on top of what it has.
+    /// The extents added to the client's loans.
     pub lent: PoolParts<'p>,
 }
 
@@ -601,7 +601,7 @@ impl<'p> Content<'p> for Loan<'p> {
     }
 }
 
-/// As the tests' vectors have it.
+/// Sample values for the golden test vectors.
 #[cfg(test)]
 impl<'p> Loan<'p> {
     pub(in crate::format::wire) fn sample(lent: PoolParts<'p>) -> Loan<'p> {
@@ -609,7 +609,7 @@ impl<'p> Loan<'p> {
     }
 }
 
-/// As many structures as the count says, if it is within its bound, and what follows them.
+/// Splits `bytes` into `count` structures and the rest. Fails if `count` exceeds `max`.
 pub(super) fn take_slice<T: FromBytes + KnownLayout + Immutable>(
     bytes: &[u8],
     count: U16,
@@ -627,7 +627,7 @@ pub(super) fn end(rest: &[u8]) -> Result<(), Malformed> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed::Length) }
 }
 
-/// Checks that there is something, and that its last number exists.
+/// Checks that an extent is not empty and that its last number does not overflow.
 pub(super) fn extends(start: u64, count: u32) -> Result<(), Malformed> {
     match count.checked_sub(1).and_then(|more| start.checked_add(more.into())) {
         Some(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! What joining costs, counted in runs that have sizes and nothing else.
+//! Tests of the cost of intra-L0 compaction, on model runs that have only a size.
 
 extern crate std;
 
@@ -35,25 +35,25 @@ fn blocks(runs: &[Run]) -> u64 {
     runs.iter().map(|run| run.entry.blocks()).sum()
 }
 
-/// What runs owe: see the module.
-fn owed(runs: &[Run]) -> f64 {
+/// The potential of these runs; see the parent module.
+fn potential(runs: &[Run]) -> f64 {
     let most = 3.0 * POLICY.level_0_blocks as f64;
     let blocks = runs.iter().map(|run| run.entry.blocks() as f64);
     blocks.map(|blocks| blocks * (most / blocks).log(1.5)).sum()
 }
 
-/// What became of runs that came one by one.
+/// The compaction work caused by a sequence of runs.
 #[derive(Default, Debug)]
 struct Cost {
     arrived: u64,
     joins: u64,
     forced: u64,
-    /// Blocks written by joins.
+    /// Blocks written by intra-L0 compactions.
     blocks: u64,
     down: u64,
 }
 
-/// Adds runs of these sizes to level 0, and joins them whenever it has too many.
+/// Adds runs of these sizes to level 0, and compacts it whenever it has too many.
 fn feed(sizes: impl Iterator<Item = u32>) -> Cost {
     let (mut cost, mut level) = (Cost::default(), Vec::new());
     for (order, size) in (1..).zip(sizes) {
@@ -73,8 +73,11 @@ fn feed(sizes: impl Iterator<Item = u32>) -> Cost {
             let made = run(joined[count - 1].order, items(joined) as u32);
             let most = joined.iter().map(|run| run.entry.blocks()).max().unwrap();
             assert_eq!(balanced, 3 * most <= 2 * blocks(joined));
-            let paid = owed(joined) - owed(&[made]);
-            assert!(!balanced || made.entry.blocks() as f64 <= paid, "more than was owed");
+            let paid = potential(joined) - potential(&[made]);
+            assert!(
+                !balanced || made.entry.blocks() as f64 <= paid,
+                "wrote more than the drop in potential"
+            );
             cost.joins += 1;
             cost.forced += u64::from(!balanced);
             cost.blocks += made.entry.blocks();
@@ -84,10 +87,10 @@ fn feed(sizes: impl Iterator<Item = u32>) -> Cost {
     cost
 }
 
-/// Small transactions of one size until there are 4 MiB of them: joins are much cheaper than the
-/// bound, and take in four runs and more.
+/// Small transactions of one size until there are 4 MiB of them: compactions cost much less
+/// than the bound, and merge four or more runs each.
 #[test]
-fn small_transactions_are_joined_a_few_times() {
+fn small_runs_are_rewritten_few_times() {
     for size in [1, 5, 20, 60u32] {
         let arrived = 30_000 / size as usize;
         let cost = feed(std::iter::repeat_n(size, arrived));
@@ -97,7 +100,7 @@ fn small_transactions_are_joined_a_few_times() {
     }
 }
 
-/// Now and then a large one comes between them: it is not written again for their sake.
+/// An occasional large run between the small ones is not rewritten with them.
 #[test]
 fn large_runs_are_left_alone() {
     let sizes = |n: u32| if n.is_multiple_of(40) { 4000 } else { 5 };
@@ -107,15 +110,15 @@ fn large_runs_are_left_alone() {
 }
 
 proptest! {
-    /// What is chosen can be joined; and whenever anything can, something is.
+    /// The result is a valid compaction, and one is found whenever one exists.
     #[test]
-    fn what_is_chosen_can_be_joined(
+    fn finds_valid_compaction_if_one_exists(
         made in prop::collection::vec((1u32..9000, any::<bool>(), any::<bool>()), 0..UPPERS_MAX),
     ) {
         let mut order = 0;
         let runs: Vec<Run> = made.iter().map(|(items, idle, same)| {
             order += u64::from(!same || order == 0);
-            // Whether it is idle is told by its first block.
+            // The run's address encodes whether it is available.
             let mut run = run(order, if items % 2 == 0 { *items } else { items % 100 + 1 });
             run.entry.blkno = u64::from(*idle).into();
             run

@@ -130,8 +130,8 @@ fn rewriting_corrupt_block_does_not_depose_leader() {
     let now = sim.now + 2 * LONGEST;
     sim.run_until(now);
     assert_eq!((sim.leader(), sim.terms_elected()), (Some(0), 1));
-    let ballot = parse(&sim.blocks[1], &VOLUME, BASE, Slot::ALL[1]).unwrap().unwrap();
-    assert_eq!(ballot.state, State::Idle);
+    let record = parse(&sim.blocks[1], &VOLUME, BASE, Slot::ALL[1]).unwrap().unwrap();
+    assert_eq!(record.state, State::Idle);
     assert!(sim.violations.is_empty(), "{:?}", sim.violations);
 }
 
