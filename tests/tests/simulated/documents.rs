@@ -1,6 +1,6 @@
 //! Checks that everything the documents refer to exists: pages, headings, files, tests, mutants,
 //! scripts and scenarios.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::mutant::Mutant;
 use outrider_tests::scenario::{Scenario, scripted};

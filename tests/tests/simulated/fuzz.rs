@@ -1,17 +1,17 @@
-//! Every decoder of bytes that come from a device or a peer, with bytes nobody meant.
+//! Fuzz tests of every decoder of bytes from a device or a peer.
 //!
-//! Inputs are mutations of what is meant: the golden vectors of the core, the blocks and records
-//! of a volume. A test is a target; each has its number of inputs, or with `FUZZ_SECONDS` set goes
-//! on for so long from a seed in `FUZZ_SEED`. FUSE requests are tried beside their decoder, in the
-//! crate that has it.
+//! Inputs are mutations of valid data: the core's golden vectors, and the blocks and records of a
+//! volume. Each test is one target with a fixed number of inputs. With `FUZZ_SECONDS` set it runs
+//! for that long, from the seed in `FUZZ_SEED`. FUSE requests are fuzzed in the crate of their
+//! decoder.
 //!
 //! # Invariants
 //!
 //! * Nothing panics, and no input takes a minute.
-//! * What is accepted of messages and items is the one way to say it: said again, it is the same.
+//! * Accepted messages and items are canonical: encoding them again gives the same bytes.
 //! * An input is a function of the seed and its number; a failure prints it.
 
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::format::block::{header, seal};
 use outrider_core::format::btree::{self, Node};
@@ -50,10 +50,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Numbers at the edge of something.
+/// Boundary values.
 const EDGES: [u64; 10] =
     [0, 1, 0x7f, 0x80, 0xff, 0x7fff, 0xffff, u32::MAX as u64, i64::MAX as u64, u64::MAX];
-/// How often it is looked whether an input takes too long.
+/// Poll interval of the check for inputs that hang.
 const WATCH: Duration = Duration::from_secs(60);
 
 /// Changes some bytes of one of the seeds.
@@ -79,7 +79,7 @@ fn mutate(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
             5 => bytes.extend((0..rng.below(40)).map(|byte| byte as u8)),
             6 if len > 0 => drop(bytes.remove(at)),
             7 => bytes.insert(at, rng.number() as u8),
-            // A stretch of another seed, or of the same one.
+            // Splices in a range of any seed.
             _ => {
                 let other = rng.pick(seeds).cloned().unwrap_or_default();
                 let from = rng.below(other.len().max(1) as u64) as usize;
@@ -152,7 +152,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Tries mutations of these seeds.
 fn fuzz_bytes(target: &str, count: u64, seeds: &[Vec<u8>], mut run: impl FnMut(&[u8]) -> bool) {
-    assert!(!seeds.is_empty(), "{target} has nothing to begin with");
+    assert!(!seeds.is_empty(), "{target} has no seeds");
     let make = |rng: &mut Rng| mutate(rng, seeds);
     fuzz(target, count, make, |input| hex(input), |input: &Vec<u8>| run(input));
 }
@@ -180,17 +180,17 @@ fn wire_vectors() -> BTreeMap<String, Vec<u8>> {
     vectors
 }
 
-/// Vectors that stand in lines, a name and bytes.
+/// Parses vectors given as one name and its bytes per line.
 fn line_vectors(text: &str) -> Vec<Vec<u8>> {
     let bytes = |line: &str| line.split(' ').nth(1).map(unhex);
     text.lines().filter(|line| !line.starts_with('#')).filter_map(bytes).collect()
 }
 
-/// Where the error stands in what a client says of a compaction.
+/// Offset of the error code in a client's compaction result.
 const COMPACTED_ERROR: usize = 10;
 
-/// Whether a payload is accepted as what it is for any kind; then it must be emitted as it came.
-/// Only an error that is newer than its reader is one that isn't known.
+/// Whether any kind accepts the payload. If so, it must encode to the same bytes, except that an
+/// error code of a newer version becomes `Unknown`.
 fn is_payload<'p, P: Payload<'p>>(bytes: &'p [u8]) -> bool {
     let mut accepted = false;
     for kind in Kind::ALL {
@@ -204,7 +204,7 @@ fn is_payload<'p, P: Payload<'p>>(bytes: &'p [u8]) -> bool {
         if kind == Kind::Compacted && space[COMPACTED_ERROR] == ErrorCode::Unknown as u8 {
             came[COMPACTED_ERROR] = ErrorCode::Unknown as u8;
         }
-        assert_eq!(hex(&space[..used]), hex(&came), "{kind:?} is said in another way");
+        assert_eq!(hex(&space[..used]), hex(&came), "{kind:?} encodes differently");
         accepted = true;
     }
     accepted
@@ -229,9 +229,9 @@ fn frames_and_greetings() {
         let frame = Frame::parse(bytes);
         if let Ok(frame) = &frame {
             let payload = frame.message.map_or(&[][..], |message| message.payload);
-            // Codes of errors that a later version may have are all read as one.
+            // All error codes of later versions parse as one.
             let said = [frame.header().as_bytes(), payload].concat();
-            assert_eq!(Frame::parse(&said), Ok(*frame), "a frame is said in another way");
+            assert_eq!(Frame::parse(&said), Ok(*frame), "a frame encodes differently");
         }
         let greeting = Hello::parse(bytes).is_ok() | Challenge::parse(bytes).is_ok();
         frame.is_ok() | greeting | Proof::parse(bytes).is_ok() | Welcome::parse(bytes).is_ok()
@@ -340,7 +340,7 @@ fn records() {
     });
 }
 
-/// A block that was changed, and where it stands; it is sealed as if it were meant so.
+/// A modified block with a valid checksum, and its location.
 struct Forged {
     place: Place,
     block: Block,
@@ -350,7 +350,7 @@ struct Forged {
 fn forge(rng: &mut Rng, image: &Image, volume: &Super, places: &[Place]) -> Forged {
     let place = *rng.pick(places).unwrap();
     let original = image.block(place.blkno.0);
-    // Where something stands is changed more often than where nothing does.
+    // Mutations start within the used part of the block.
     let used = original.0.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
     let part = rng.below(used as u64) as usize;
     let end = BLOCK_BYTES.min(part + 1 + rng.below(64) as usize);
@@ -374,7 +374,7 @@ fn blocks() {
             let run = RunId(header(block).seq.get());
             RunBlock { blkno: *blkno, run, index }
         };
-        // Which block of its run it is stands behind the header.
+        // The block's index in its run follows the header.
         let index = u32::from_le_bytes(block.0[32..36].try_into().unwrap());
         match part {
             Part::Super | Part::Spare => {
@@ -404,7 +404,7 @@ fn blocks() {
     });
 }
 
-/// Looks at all there is in a node that was accepted.
+/// Visits every item of an accepted node.
 fn walk(block: &Block) -> bool {
     let node = Node::new(block);
     for index in 0..node.count() {
@@ -417,7 +417,7 @@ fn walk(block: &Block) -> bool {
     node.bytes_used() <= BLOCK_BYTES
 }
 
-/// A volume with several forged blocks is checked, then mounted and looked at.
+/// Checks a volume with several forged blocks, then mounts and reads it.
 #[test]
 fn volumes() {
     let (image, volume, places) = sample();

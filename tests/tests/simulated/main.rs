@@ -1,10 +1,10 @@
-//! Tests that need nothing of this machine: simulated clusters, volumes in memory, the sources.
-//! One program, because linking it takes as long as compiling most of them.
+//! Tests that need no privileges or devices: simulated clusters, volumes in memory, and the
+//! documents. They are one program because linking takes as long as compiling most of them.
 
+#[path = "../common/fake_nodes.rs"]
+mod fake_nodes;
 #[path = "../common/process.rs"]
 mod process;
-#[path = "../common/puppets.rs"]
-mod puppets;
 
 mod cluster;
 mod documents;

@@ -1,15 +1,15 @@
-//! Servers and mounts in a storm: a few seeds, one of them run twice.
+//! The `chaos` scenario: a few seeds, one of them run twice.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_tests::scenario::chaos::SCENARIO;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// In these all happens that is asked for below.
+/// These seeds reach all the counts required below.
 const SEEDS: Range<u64> = 6..12;
 
 #[test]
-fn leaders_come_and_go_and_nothing_of_those_that_wake_does_any_harm() {
+fn late_writes_of_deposed_leaders_are_harmless() {
     let mut work: BTreeMap<&str, u64> = BTreeMap::new();
     let again = SCENARIO.run(&mut (SCENARIO.world)(SEEDS.start));
     for seed in SEEDS {
@@ -30,6 +30,6 @@ fn leaders_come_and_go_and_nothing_of_those_that_wake_does_any_harm() {
         ("fences succeeded", 30),
         ("fences failed", 5),
     ] {
-        assert!(work[what] >= least, "too little was done to prove anything: {what}");
+        assert!(work[what] >= least, "count too low: {what}");
     }
 }

@@ -1,6 +1,5 @@
-//! What holds back the feeds of changes, and what doesn't: mounts and servers of a simulated world
-//! that end at the wrong moment.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! The stable point of the change feeds when mounts and servers crash or leave.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
@@ -34,7 +33,7 @@ fn call(at: &mut Shown, op: &Op, data: &[u8]) -> Result<Done, OpError> {
     at.execute(&Asked { user: &User::ROOT, now: Time { sec: 1, nsec: 0 }, op, data, room: None })
 }
 
-/// Makes a file, durably; the number that it bears.
+/// Creates and syncs a file. Returns its data sequence number.
 fn make(at: &mut Shown, name: &str) -> Seq {
     let name = NameBuf::parse(name.as_bytes()).unwrap();
     let mode = NewMode { permissions: 0o644, umask: 0 };
@@ -42,7 +41,7 @@ fn make(at: &mut Shown, name: &str) -> Seq {
     let made = call(at, &Op::Create { dir: ROOT, name, mode, how, exclusive: true }, &[]);
     let Reply::Created(attr, handle) = made.unwrap().reply else { panic!("no file") };
     write(at, attr.ino, handle);
-    // Who reads a feed has what was synced sent to the server first.
+    // Reading a feed first commits what is only in the journal.
     walk(at, Feed::Data);
     let stat = call(at, &Op::Query(Query::Stat { ino: attr.ino }), &[]).unwrap();
     Seq(StatRecord::read_from_bytes(&stat.data[..]).unwrap().data_seq.get())
@@ -55,7 +54,7 @@ fn write(at: &mut Shown, ino: Ino, handle: Handle) {
     call(at, &Op::Fsync { ino, handle, data_only: false }, &[]).unwrap();
 }
 
-/// Up to which number a feed is stable, and the numbers in it.
+/// A feed's stable point, and the sequence numbers in it.
 fn walk(at: &mut Shown, feed: Feed) -> (Seq, Vec<Seq>) {
     let (mut first, mut seqs) = (Position::FIRST, Vec::new());
     loop {
@@ -83,27 +82,27 @@ fn restart_server(at: &Shown) {
 }
 
 #[test]
-fn an_open_number_of_a_mount_that_is_gone_holds_feeds_back_until_its_eviction() {
+fn crashed_mount_holds_back_feeds_until_eviction() {
     let mut mounts = mounts(1, 2);
     let (gone, rest) = mounts.split_first_mut().unwrap();
     let here = &mut rest[0];
-    // It has changed nothing, so nobody waits for a lock of it.
+    // It has changed nothing, so no mount waits for its locks.
     gone.world.borrow_mut().crash(gone.host);
-    // Several in a row, so that it is not its own number that holds them back.
+    // Several files, so that this mount's own open sequence number is not the limit.
     let seq = (0..4).map(|file| make(here, &format!("{file}"))).max().unwrap();
     assert!(walk(here, Feed::Data).0 < seq);
-    // The next server finds the open number of the one that is gone.
+    // The next server finds the crashed mount's open sequence number.
     restart_server(here);
     let (stable, seqs) = walk(here, Feed::Data);
     assert!(stable < seq && !seqs.contains(&seq), "{stable} {seqs:?}");
-    // It is evicted, and the number ends.
+    // Its eviction closes the sequence number.
     wait(here, 30 * SECOND);
     let (stable, seqs) = walk(here, Feed::Data);
     assert!(stable >= seq && seqs.contains(&seq), "{stable} {seqs:?}");
 }
 
 #[test]
-fn who_leaves_holds_nothing_back() {
+fn unmount_advances_stable_point() {
     let mut mounts = mounts(2, 2);
     let (leaves, rest) = mounts.split_first_mut().unwrap();
     let here = &mut rest[0];
@@ -117,7 +116,7 @@ fn who_leaves_holds_nothing_back() {
 }
 
 #[test]
-fn mounts_that_change_nothing_let_feeds_get_on_and_come_to_rest() {
+fn idle_mounts_advance_feeds_then_stop_committing() {
     let mut mounts = mounts(3, 3);
     let seq = make(&mut mounts[0], "file");
     wait(&mounts[0], 20 * SECOND);
@@ -136,5 +135,5 @@ fn mounts_that_change_nothing_let_feeds_get_on_and_come_to_rest() {
     let before = counts(&mounts);
     assert!(before.iter().all(|count| *count > 0));
     wait(&mounts[0], 30 * SECOND);
-    assert_eq!(counts(&mounts), before, "nobody changes anything");
+    assert_eq!(counts(&mounts), before, "idle mounts commit nothing");
 }

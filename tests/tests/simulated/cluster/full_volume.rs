@@ -1,5 +1,5 @@
-//! A tiny volume that is full all the time, until everything is deleted.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! Behaviour of a small volume that is full.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
@@ -24,13 +24,13 @@ use std::time::Duration;
 
 const BLOCKS: u64 = 1 << 14;
 const SERVER: HostId = HostId(0);
-/// The time in which a volume that is left alone comes to rest.
+/// Time for an idle volume to settle.
 const SETTLED: Duration = Duration::from_secs(300);
 /// Bytes of the longest file.
 const LEN_MAX: u64 = 40_000;
 /// Blocks of the smallest run.
 const RUN_BLOCKS: u64 = 3;
-/// Blocks that mounts may have more than at first.
+/// Blocks that mounts may hold beyond their initial loans.
 const KEPT: u64 = 1200;
 
 static USER: User = User::ROOT;
@@ -57,7 +57,7 @@ fn create(mount: &mut Shown, number: u64) -> Result<(Ino, Handle), OpError> {
     Ok((attr.ino, handle))
 }
 
-/// Makes a file of so many bytes; what there is no room for is left out.
+/// Creates a file of `len` bytes. On ENOSPC the file may be shorter.
 fn make(mount: &mut Shown, number: u64, len: u64) -> Result<(), OpError> {
     let (ino, handle) = create(mount, number)?;
     let at = WriteAt::Offset(0);
@@ -74,15 +74,15 @@ fn free_blocks(mount: &Shown) -> u64 {
     world.guest::<Server<'_>>(SERVER).unwrap().store().trees.free.free_blocks()
 }
 
-/// Blocks that are free or kept for the next commit, and runs: all that is the same at rest as on a
-/// new volume. How many blocks a commit has to spare depends on what those before it took.
+/// The free blocks including the commit reserve, and the number of runs. On a settled empty volume
+/// both match a new one; the size of the reserve alone depends on earlier commits.
 fn at_rest(world: &World) -> (u64, u64) {
     let store = world.guest::<Server<'_>>(SERVER).unwrap().store();
     let reserve = store.root().unwrap().reserve().iter().map(Extent::len).sum::<u64>();
     (store.trees.free.free_blocks() + reserve, store.trees.level_runs.iter().sum())
 }
 
-/// Runs the world until so many blocks are free. How many are.
+/// Runs the world until `blocks` are free, or the time is up. Returns the free blocks.
 fn settle(mount: &Shown, blocks: u64, how_long: Duration) -> u64 {
     for _ in 0..how_long.as_secs() {
         mount.world.borrow_mut().run(Duration::from_secs(1)).unwrap();
@@ -93,10 +93,10 @@ fn settle(mount: &Shown, blocks: u64, how_long: Duration) -> u64 {
     free_blocks(mount)
 }
 
-/// Two mounts make and delete files of a few blocks on a volume that has no room for more. In the
-/// end all are deleted, and the space is free again: to the last block, when the mounts have left.
+/// Two mounts create and delete small files on a full volume. When all are deleted the space is
+/// free again: to the last block, once the mounts have left.
 #[test]
-fn a_full_volume_stays_in_use_and_comes_free() {
+fn full_volume_stays_usable_and_all_space_returns() {
     let world = calm_with(9, 2, MountLimits::small(), BLOCKS);
     let world = Rc::new(RefCell::new(world));
     let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
@@ -109,7 +109,7 @@ fn a_full_volume_stays_in_use_and_comes_free() {
     let mut calls = 0;
     while calls < 6000 {
         let mount = &mut mounts[rng.below(2) as usize];
-        // Once it is full there is a file to be deleted for each that is made.
+        // Once the volume is full, deletes are as frequent as creates.
         if refused > 0 && rng.below(2) == 0 {
             let number = files.swap_remove(rng.below(files.len() as u64) as usize);
             mount.execute(&asked(&Op::Unlink { dir: ROOT, name: name(number) })).unwrap();
@@ -141,17 +141,17 @@ fn a_full_volume_stays_in_use_and_comes_free() {
     new.run(SETTLED).unwrap();
     world.borrow_mut().run(SETTLED).unwrap();
     let ((blocks, runs), (fresh, fresh_runs)) = (at_rest(&world.borrow()), at_rest(&new));
-    // Small runs of which none lies over another stay apart.
+    // Small runs that do not overlap are not compacted.
     assert!(runs <= fresh_runs + 1, "{runs} runs");
     assert_eq!(blocks + RUN_BLOCKS * (runs - fresh_runs), fresh);
-    // It comes to rest: nothing is written any more.
+    // A settled volume has no more commits.
     let commits = |world: &World| world.guest::<Server<'_>>(SERVER).unwrap().counters().commits;
     let before = commits(&world.borrow());
     world.borrow_mut().run(SETTLED).unwrap();
     assert_eq!(commits(&world.borrow()), before);
 }
 
-/// Makes files until there is no room for one, nor for a smaller one.
+/// Creates ever smaller files until ENOSPC.
 fn fill(mount: &mut Shown, made: &mut u64) {
     for len in [LEN_MAX, 4096, 1] {
         loop {
@@ -165,10 +165,10 @@ fn fill(mount: &mut Shown, made: &mut u64) {
     }
 }
 
-/// Where nothing more can be written, files still get shorter, changes become durable, and names
-/// go: what is freed by the one is taken by others at once.
+/// Truncate, fsync and unlink work on a full volume, even if other files take the freed space at
+/// once.
 #[test]
-fn a_full_volume_refuses_nothing_that_needs_no_space() {
+fn truncate_fsync_and_unlink_work_on_full_volume() {
     const FILES: u64 = 60;
     let world = calm_with(12, 2, MountLimits::small(), BLOCKS);
     let world = Rc::new(RefCell::new(world));
@@ -200,9 +200,9 @@ fn a_full_volume_refuses_nothing_that_needs_no_space() {
     println!("{FILES} files were shortened and deleted, {made} made meanwhile");
 }
 
-/// Who reserves more than there is takes nothing: others find what there was.
+/// An fallocate larger than the free space fails without taking any of it.
 #[test]
-fn what_cannot_be_reserved_is_left_to_others() {
+fn failed_fallocate_takes_no_space() {
     let world = Rc::new(RefCell::new(calm_with(13, 2, MountLimits::small(), BLOCKS)));
     let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
     mounts.iter().for_each(Shown::mount);
@@ -223,10 +223,10 @@ fn what_cannot_be_reserved_is_left_to_others() {
     assert_eq!(reserve(&mut mounts[0], free + 1), Err(OpError::NoSpace));
     let left = numbers(&mut mounts[1]);
     assert!(left + 20 > free, "{left} of {free}");
-    // All but what is left to who writes a little can be had, whoever has borrowed it.
+    // All but a small reserve can be allocated, even if it is lent to another mount.
     reserve(&mut mounts[0], free - 200).unwrap();
     (1..20).for_each(|number| make(&mut mounts[1], number, 1).unwrap());
-    // What is freed by one can be reserved by the other at once, and all tell so within a second.
+    // Space freed on one mount is available to the other, and statfs shows it within a second.
     mounts[0].execute(&asked(&Op::Release { ino, handle })).unwrap();
     mounts[0].execute(&asked(&Op::Unlink { dir: ROOT, name: name(0) })).unwrap();
     mounts[0].execute(&asked(&Op::Forget { ino, lookups: 1 })).unwrap();
@@ -237,8 +237,8 @@ fn what_cannot_be_reserved_is_left_to_others() {
     }
 }
 
-/// On a full volume a large file is deleted, and the same mount, or another one, writes at once.
-/// How many files of what was freed were refused.
+/// Deletes a large file on a full volume, and at once writes files on mount `writer`. Returns how
+/// many of them failed although they fit into the freed space.
 fn refused_after_a_deletion(writer: usize) -> usize {
     const FREED: u64 = 4000;
     let world = Rc::new(RefCell::new(calm_with(14, 2, MountLimits::small(), BLOCKS)));
@@ -257,14 +257,14 @@ fn refused_after_a_deletion(writer: usize) -> usize {
 }
 
 #[test]
-fn what_is_being_freed_is_waited_for() {
+fn write_waits_for_space_being_freed() {
     assert_eq!([0, 1].map(refused_after_a_deletion), [0, 0]);
 }
 
-/// With `RUSTFLAGS="--cfg outrider_mutants"`: it is noticed if it isn't.
+/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
 #[cfg(outrider_mutants)]
 #[test]
-fn a_refusal_while_space_is_being_freed_is_noticed() {
+fn early_enospc_mutant_is_caught() {
     use outrider_core::mutant::{Mutant, activate};
     activate(Some(Mutant::FreeingIgnored));
     let refused = refused_after_a_deletion(0);
@@ -272,9 +272,9 @@ fn a_refusal_while_space_is_being_freed_is_noticed() {
     assert!(refused > 0);
 }
 
-/// Files that are written piece by piece have no more in the end than what they hold.
+/// Files that grow in small appends end up with no more blocks than their data needs.
 #[test]
-fn what_was_reserved_for_a_growing_file_goes_back_when_it_is_closed() {
+fn close_returns_speculative_preallocation() {
     const FILES: u64 = 20;
     const PIECES: u64 = 5;
     const PIECE: u32 = 5 * 4096;
@@ -309,13 +309,12 @@ fn what_was_reserved_for_a_growing_file_goes_back_when_it_is_closed() {
     }
 }
 
-/// Mounts borrow blocks before they need them. On a full volume those who don't use theirs give
-/// them to the one that writes, before it is told that there is no space. After that they don't
-/// pass what little is left around.
+/// Mounts borrow blocks before they need them. On a full volume idle mounts return theirs before a
+/// writer gets ENOSPC. After that the remaining blocks are not passed around.
 #[test]
-fn blocks_that_idle_mounts_have_are_there_for_others() {
+fn blocks_of_idle_mounts_are_recalled_before_enospc() {
     const IDLE: u16 = 8;
-    /// What an idle mount keeps: its file, its journal, and room for its own largest transaction.
+    /// Blocks that an idle mount keeps: its file, its journal, and its largest transaction.
     const KEPT_EACH: u64 = 80 + 64;
     let written = |idle: u16| {
         let world = calm_with(11, 1 + idle, MountLimits::small(), BLOCKS);
@@ -352,7 +351,7 @@ fn blocks_that_idle_mounts_have_are_there_for_others() {
     assert!(beside_others + u64::from(IDLE) * KEPT_EACH >= alone, "{beside_others} of {alone}");
 }
 
-/// What the scenario `full` finds wrong with this plan.
+/// The violation that the scenario `full` reports for this plan.
 fn violation(plan: Plan) -> Option<String> {
     let report = full::SCENARIO.run(&mut full::world(1, plan));
     report.violation.map(|violation| violation.what)

@@ -1,7 +1,7 @@
-//! Voters whose mounts leave, in any order and in the same moment, and what becomes of the others.
+//! Shutdown of voters whose mounts leave, in any order or simultaneously.
 //!
-//! Here each voter belongs to a mount, as servers do that run beside one: when that has left, the
-//! voter is told to leave, and not started again any more.
+//! Each voter belongs to a mount, like a server that runs beside one. When the mount has left, the
+//! voter is asked to leave and is not restarted.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::client::mount::MountState;
@@ -15,7 +15,7 @@ use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
 use std::time::Duration;
 
-/// Longer than anybody has to wait for another leader, and for that one to hear all mounts.
+/// Longer than an election plus the reconnection of all mounts.
 const LONG: Duration = Duration::from_secs(60);
 
 /// Voters, which come first among the machines, their mounts, and one mount that has none.
@@ -45,7 +45,7 @@ impl Cluster {
         HostId(voter.0 + self.voters)
     }
 
-    /// The one without a voter.
+    /// The mount without a voter.
     fn plain(&self) -> HostId {
         HostId(2 * self.voters)
     }
@@ -79,8 +79,8 @@ impl Cluster {
         self.world.with(mount, |at: &mut Platform, now| at.mount.leave(now));
     }
 
-    /// Tells voters that their mounts have left, and goes on for this long. Their processes end
-    /// with them. Whoever starts one after that does so for other mounts, and waits until it votes.
+    /// Asks the voters whose mounts have left to leave, and runs for `how_long`. A voter that is
+    /// still starting was restarted for other mounts, and is asked only once it votes.
     fn run(&mut self, how_long: Duration) {
         for voter in self.servers() {
             let votes = self.role(voter) != Some(Role::Starting);
@@ -91,7 +91,7 @@ impl Cluster {
         self.world.run_until(how_long, |_| false).unwrap();
     }
 
-    /// Goes on until all mounts have left, and their servers have stopped.
+    /// Runs until all mounts have left and their servers have stopped.
     #[track_caller]
     fn until_ended(&mut self) {
         self.until("all have left", |cluster| {
@@ -109,7 +109,7 @@ impl Cluster {
             let describe = |host| self.world.guest::<Platform>(host).map(Platform::describe);
             let mounts: Vec<_> = self.mounts().map(describe).collect();
             let roles: Vec<_> = self.servers().map(|voter| self.role(voter)).collect();
-            assert!(!left.is_zero(), "never: {what}: {roles:?} {mounts:#?}");
+            assert!(!left.is_zero(), "timed out: {what}: {roles:?} {mounts:#?}");
             left = left.saturating_sub(20 * MILLI);
             self.run(20 * MILLI);
         }
@@ -117,14 +117,14 @@ impl Cluster {
 }
 
 #[test]
-fn voters_that_leave_in_the_same_moment_leave_one_for_the_mounts_that_are_left() {
+fn one_voter_stays_for_remaining_mounts() {
     let mut stayed = [0; 3];
     for seed in 0..60 {
         let count = 2 + (seed % 2) as u16;
         let mut cluster = Cluster::new(seed, count);
         cluster.run(SECOND + MILLI * (seed as u32 * 71 % 1000));
         let leader = cluster.leader().unwrap();
-        // The first is told this much before the next.
+        // Delay between the voters' requests to leave.
         let between = MILLI * [0, 1, 4, 9, 30, 120, 300, 600][seed as usize % 8];
         let mut order: Vec<HostId> = cluster.servers().collect();
         order.rotate_left((seed % u64::from(count)) as usize);
@@ -150,10 +150,7 @@ fn voters_that_leave_in_the_same_moment_leave_one_for_the_mounts_that_are_left()
         }
         cluster.until("the last has stopped", |cluster| cluster.has_stopped(stays));
     }
-    println!(
-        "another stayed than the one that led {} times, the same {} times",
-        stayed[0], stayed[1]
-    );
+    println!("a follower stayed {} times, the leader {} times", stayed[0], stayed[1]);
 }
 
 #[test]
@@ -167,7 +164,7 @@ fn mounts_and_their_voters_leave_in_any_order_while_leaders_are_killed() {
         }
         for mount in mounts {
             cluster.run(rng.span(MILLI, 800 * MILLI));
-            // Its server is started again as long as the mount is there.
+            // A server is restarted as long as its mount exists.
             if let Some(leader) = cluster.leader().filter(|_| rng.below(2) == 0)
                 && !cluster.has_left(cluster.mount_of(leader))
             {
@@ -182,7 +179,7 @@ fn mounts_and_their_voters_leave_in_any_order_while_leaders_are_killed() {
 }
 
 #[test]
-fn a_lost_answer_to_the_last_farewell_keeps_nobody() {
+fn lost_reply_to_last_farewell_does_not_block_unmount() {
     let mut alone = 0;
     for after in 0..40 {
         let mut cluster = Cluster::new(after, 1);
@@ -190,18 +187,18 @@ fn a_lost_answer_to_the_last_farewell_keeps_nobody() {
         cluster.unmount(own);
         cluster.until("it has left", |cluster| cluster.has_left(own));
         cluster.unmount(last);
-        // From some moment on nothing of the server's reaches it any more.
+        // At a varying point, the server's messages stop reaching the mount.
         cluster.run(MILLI * after as u32 / 2);
         cluster.world.block(server, last, LONG * 10);
         let left = cluster.has_left(last);
         cluster.until_ended();
         alone += u32::from(!left && cluster.world.boots(server) == 1);
     }
-    assert!(alone > 10, "some farewells are heard, and their answers lost: {alone}");
+    assert!(alone > 10, "too few lost farewell replies: {alone}");
 }
 
 #[test]
-fn voters_and_others_leave_in_any_order_whatever_becomes_of_leaders_and_answers() {
+fn all_leave_despite_leader_crashes_and_lost_replies() {
     let mut killed = 0;
     for seed in 0..60 {
         let mut rng = Rng::new(seed).fork("farewells");
@@ -212,16 +209,16 @@ fn voters_and_others_leave_in_any_order_whatever_becomes_of_leaders_and_answers(
         }
         for mount in mounts {
             cluster.unmount(mount);
-            // At any step of this farewell, or of those before it.
+            // Faults hit any step of this farewell or an earlier one.
             cluster.run(rng.span(Duration::ZERO, 40 * MILLI));
             let Some(leader) = cluster.leader() else { continue };
             if rng.below(2) == 0 {
-                // Not for so long that it is evicted: then it waits for a server.
+                // Too short for an eviction, after which the mount would wait for a server.
                 cluster.world.block(leader, mount, rng.span(SECOND, 5 * SECOND));
                 cluster.run(rng.span(Duration::ZERO, 20 * MILLI));
             }
             if rng.below(2) == 0 {
-                // Also one whose mount has left: it is started for those that have not.
+                // Even a server whose mount has left is restarted, for the other mounts.
                 killed += 1;
                 cluster.world.crash(leader);
                 cluster.run(rng.span(MILLI, SECOND));
@@ -234,10 +231,10 @@ fn voters_and_others_leave_in_any_order_whatever_becomes_of_leaders_and_answers(
 }
 
 #[test]
-fn a_mount_waits_as_long_as_a_server_may_keep_something_for_it() {
+fn unmount_waits_while_client_may_be_recorded() {
     let mut cluster = Cluster::new(3, 1);
     let (server, own, last) = (HostId(0), HostId(1), cluster.plain());
-    // A leader before theirs has left nobody recorded; this one is killed, and has them recorded.
+    // An earlier leader shut down with no clients recorded. This one is killed with both recorded.
     for mount in [own, last] {
         cluster.unmount(mount);
     }
@@ -255,7 +252,7 @@ fn a_mount_waits_as_long_as_a_server_may_keep_something_for_it() {
     }
     cluster.run(LONG);
     assert!(![own, last].iter().any(|mount| cluster.has_left(*mount)));
-    // One that comes later and stops at once has them recorded, too.
+    // A later leader that shuts down at once still has them recorded.
     cluster.world.boot(server);
     cluster.until("it serves", |cluster| cluster.leader().is_some());
     cluster.world.block(server, own, LONG * 10);
@@ -267,7 +264,7 @@ fn a_mount_waits_as_long_as_a_server_may_keep_something_for_it() {
 }
 
 #[test]
-fn a_voter_that_leaves_stays_until_another_writes() {
+fn leaving_voter_stays_until_another_is_active() {
     let mut cluster = Cluster::new(5, 2);
     let leader = cluster.leader().unwrap();
     let other = HostId(1 - leader.0);
@@ -279,7 +276,7 @@ fn a_voter_that_leaves_stays_until_another_writes() {
     assert_eq!(cluster.state(cluster.plain()), Some(MountState::Mounted));
     cluster.world.crash(other);
     cluster.world.boot(other);
-    cluster.until("it has gone over", |cluster| {
+    cluster.until("leadership has moved", |cluster| {
         cluster.has_stopped(leader) && cluster.leader() == Some(other)
     });
     cluster.run(SECOND * 10);

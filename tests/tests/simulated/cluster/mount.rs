@@ -1,6 +1,5 @@
-//! Mounts of one volume against the model, over a real server, a real session and real runs on a
-//! simulated disk.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! Mounts compared with the model, with a real server, sessions and runs on a simulated disk.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::{self, ROOT};
 use outrider_core::client::mount::{MountLimits, MountState};
@@ -31,8 +30,8 @@ fn mounts(seed: u64, count: u16) -> Vec<Walk<Shown>> {
     shown.into_iter().map(Walk::over).collect()
 }
 
-/// Makes calls on mounts in turn, and on a model, and compares; then all unmount, and one that
-/// comes later sees the same.
+/// Makes random calls on the mounts and on the model, and compares the results. Then all unmount,
+/// and a new mount must see the same tree.
 fn play(seed: u64, count: u16, calls: usize) {
     let mut mounts = mounts(seed, count);
     let mut model = Walk::new(0o755);
@@ -79,7 +78,7 @@ fn compare(mount: &mut Walk<Shown>, model: &mut Walk) {
     let stats =
         |seen: Snapshot| seen.into_iter().map(|(path, seen)| (path, seen.stat)).collect::<Vec<_>>();
     assert_eq!(stats(mount.snapshot()), stats(model.snapshot()));
-    // In which order attributes are listed is nobody's business.
+    // The order of listed attributes is unspecified.
     let sorted = |contents: BTreeMap<String, Vec<Vec<u8>>>| -> BTreeMap<_, _> {
         let sort = |(path, mut all): (String, Vec<Vec<u8>>)| {
             all.sort();
@@ -91,7 +90,7 @@ fn compare(mount: &mut Walk<Shown>, model: &mut Walk) {
 }
 
 #[test]
-fn a_mount_comes_and_goes() {
+fn mount_unmount_and_remount() {
     let mount = mounts(7, 1).remove(0).model;
     mount.unmount();
     mount.restart();
@@ -99,7 +98,7 @@ fn a_mount_comes_and_goes() {
     mount.unmount();
 }
 
-/// What has become of clients since this was last asked, as the server has it.
+/// The server's events about departed clients since the last call.
 fn ends(shown: &Shown) -> Vec<&'static str> {
     let events = shown.world.borrow_mut().with(HostId(0), |at: &mut Server<'_>, _| {
         std::iter::from_fn(|| at.poll_event()).collect::<Vec<_>>()
@@ -107,20 +106,20 @@ fn ends(shown: &Shown) -> Vec<&'static str> {
     let ends = events.into_iter().flatten().filter_map(|event| match event {
         ServerEvent::Evicted(_) => Some("evicted"),
         ServerEvent::Left(_) => Some("left"),
-        ServerEvent::Namesakes(..) => Some("namesakes"),
+        ServerEvent::Namesakes(..) => Some("duplicate id"),
         _ => None,
     });
     ends.collect()
 }
 
-/// A machine crashes, boots, and mounts again. Its first mount is evicted, and what that was lent
-/// is free at once, because a boot ends all that the one before it had under way.
+/// A host crashes, boots and mounts again. Its first mount is evicted and its loans are freed at
+/// once, because a reboot ends all I/O of the previous boot.
 #[test]
-fn a_new_boot_of_its_machine_proves_that_a_mount_is_gone() {
+fn reboot_of_host_confirms_fence() {
     let shown = mounts(12, 1).remove(0).model;
     shown.restart();
     shown.mount();
-    assert_eq!(ends(&shown), [""; 0], "nobody is given up before the time");
+    assert_eq!(ends(&shown), [""; 0], "no eviction before the timeout");
     shown.world.borrow_mut().run(Duration::from_secs(15)).unwrap();
     assert_eq!(ends(&shown), ["evicted", "left"]);
     shown.until("it works on", |at| at.mount.state() == MountState::Mounted);
@@ -128,8 +127,8 @@ fn a_new_boot_of_its_machine_proves_that_a_mount_is_gone() {
     assert_eq!(ends(&shown), ["left"]);
 }
 
-/// Two machines have one name, and mount one after the other; then the first is cut off. What has
-/// become of clients by then, and after that.
+/// Two hosts with one machine id mount in turn, then the first is partitioned. Returns the server's
+/// events before and after the partition.
 fn beside_a_copy() -> [Vec<&'static str>; 2] {
     let world = Rc::new(RefCell::new(copies(13)));
     let shown = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
@@ -147,26 +146,26 @@ fn beside_a_copy() -> [Vec<&'static str>; 2] {
     [before, ends(&shown[0])]
 }
 
-/// Neither is taken for a later boot of the other: what was lent to the one that may still write
-/// stays its own.
+/// Neither host is mistaken for a later boot of the other, so the loans of the one that may still
+/// write stay quarantined.
 #[test]
-fn a_copy_of_a_machine_proves_nothing_of_the_original() {
-    assert_eq!(beside_a_copy(), [vec!["namesakes"], vec!["evicted"]]);
+fn duplicate_machine_id_does_not_confirm_fence() {
+    assert_eq!(beside_a_copy(), [vec!["duplicate id"], vec!["evicted"]]);
 }
 
 #[cfg(outrider_mutants)]
 #[test]
-fn a_copy_taken_for_a_later_boot_is_noticed() {
+fn duplicate_machine_id_mutant_is_caught() {
     outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::NamesakeProvesGone));
     let ended = beside_a_copy();
     outrider_core::mutant::activate(None);
     assert_eq!(ended, [vec![], vec!["evicted", "left"]]);
 }
 
-/// A mount is not heard for so long that it is evicted. When it hears of that nothing of it is
-/// under way, and it says so: what it was lent is quarantined no longer than that.
+/// A mount is partitioned until it is evicted. When it learns of that it has no I/O in flight and
+/// says farewell, which ends the quarantine of its loans.
 #[test]
-fn an_evicted_mount_says_farewell_and_what_it_was_lent_is_free() {
+fn farewell_of_evicted_mount_frees_its_loans() {
     let (server, host) = (HostId(0), HostId(1));
     let mounts = mounts(11, 1);
     let shown = mounts[0].model.clone();
@@ -186,7 +185,7 @@ fn an_evicted_mount_says_farewell_and_what_it_was_lent_is_free() {
     shown.mount();
 }
 
-/// Answers who is to be cut off, until there is somebody, with this; who that was.
+/// Waits for a fence request, and reports `is_gone` as its result. Returns the request.
 fn fence(shown: &Shown, is_gone: bool) -> Fence {
     let mut asked = None;
     let mut world = shown.world.borrow_mut();
@@ -204,13 +203,13 @@ fn fence(shown: &Shown, is_gone: bool) -> Fence {
             return fence;
         }
     }
-    panic!("nobody is to be fenced");
+    panic!("no fence was requested");
 }
 
-/// A machine dies and stays dead. The server asks for its mount to be fenced once it is evicted,
-/// again a while after that has failed, and nothing of it is left when it has succeeded.
+/// A host dies for good. The server requests a fence after the eviction, retries after a failure,
+/// and removes the client's state after a success.
 #[test]
-fn a_dead_mount_is_fenced_and_what_it_was_lent_is_free() {
+fn fencing_dead_mount_frees_its_loans() {
     let shown = mounts(13, 1).remove(0).model;
     let blocks = |shown: &Shown| {
         let counted = |at: &mut Server<'_>, _| {
@@ -231,27 +230,27 @@ fn a_dead_mount_is_fenced_and_what_it_was_lent_is_free() {
 }
 
 #[test]
-fn one_mount_answers_as_the_model_does_and_so_does_the_next() {
+fn one_mount_matches_model_across_remount() {
     for seed in 1..5 {
         play(seed, 1, 300);
     }
 }
 
 #[test]
-fn two_mounts_answer_as_one_model_does() {
+fn two_mounts_match_one_model() {
     for seed in 100..104 {
         play(seed, 2, 300);
     }
 }
 
-/// How much of something was done in a world.
+/// A world's work counter.
 fn work(world: &World, what: &str) -> u64 {
     let report = world.work_report();
     report.iter().find(|(name, _)| *name == what).map_or(0, |(_, count)| *count)
 }
 
 #[test]
-fn three_mounts_see_what_each_of_them_writes() {
+fn three_mounts_see_each_others_writes() {
     for seed in 0..4 {
         let mut world = fair_weather(seed);
         world.run(Duration::from_secs(5)).unwrap();
@@ -260,13 +259,13 @@ fn three_mounts_see_what_each_of_them_writes() {
             println!("{count:8} {what}");
         }
         assert!(work(&world, "rounds linearizable") > 3, "processes were busy");
-        assert!(work(&world, "operations at the same time") > 500, "and met each other");
+        assert!(work(&world, "operations at the same time") > 500, "operations overlapped");
         assert_eq!(work(&world, "rounds cut short"), 0);
     }
 }
 
 #[test]
-fn mounts_survive_what_they_are_built_to_survive() {
+fn mount_scenario_passes_under_faults() {
     for seed in 0..2 {
         let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
         assert!(report.violation.is_none(), "seed {seed}: {:?}", report.violation);
@@ -279,7 +278,7 @@ fn name(text: &str) -> NameBuf {
 
 static USER: User = User::ROOT;
 
-/// A request of user 0, at the start of all time.
+/// A request of root at a fixed time.
 fn asked(op: &Op) -> Asked<'_> {
     let now = Time { sec: 1_000_000, nsec: 0 };
     Asked { user: &USER, now, op, data: &[7; 9000], room: None }
@@ -302,7 +301,7 @@ fn mount_with_file(seed: u64) -> (Shown, Ino, Handle) {
 }
 
 #[test]
-fn who_waits_for_an_absent_server_can_be_killed() {
+fn request_blocked_on_server_is_killable() {
     let (mut mount, ino, handle) = mount_with_file(3);
     let at = WriteAt::Offset(0);
     let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: false };
@@ -329,7 +328,7 @@ fn who_waits_for_an_absent_server_can_be_killed() {
 }
 
 #[test]
-fn who_waits_for_a_server_from_the_start_can_be_killed() {
+fn request_before_first_session_is_killable() {
     let world = Rc::new(RefCell::new(calm(5, 1, MountLimits::small())));
     world.borrow_mut().run(Duration::from_millis(1)).unwrap();
     let mount = Shown { world, host: HostId(1) };
@@ -342,7 +341,7 @@ fn who_waits_for_a_server_from_the_start_can_be_killed() {
 }
 
 #[test]
-fn a_signal_does_not_end_what_ends_soon_anyway() {
+fn signal_does_not_abort_short_request() {
     let (mount, ino, handle) = mount_with_file(4);
     let id = mount.begin(&asked(&Op::Fsync { ino, handle, data_only: false }));
     assert_eq!(mount.ended_within(id, Duration::from_micros(200)), None);
@@ -351,7 +350,7 @@ fn a_signal_does_not_end_what_ends_soon_anyway() {
 }
 
 #[test]
-fn more_files_are_looked_at_than_there_is_room_for() {
+fn lookups_exceed_inode_table_size() {
     let limits =
         MountLimits { fs: fs::Limits { inodes: 160, handles: 16 }, ..MountLimits::small() };
     let world = Rc::new(RefCell::new(calm(6, 2, limits)));
@@ -373,7 +372,7 @@ fn more_files_are_looked_at_than_there_is_room_for() {
             assert_eq!(attr.ino, *ino);
         }
     }
-    // What the kernel has by number only is there all the same, and so is what it forgets.
+    // Inodes that the kernel knows only by number still work, and can be forgotten.
     for ino in &inos {
         mounts[0].execute(&asked(&Op::Getattr { ino: *ino })).unwrap();
         let forget = Op::Forget { ino: *ino, lookups: 2 };

@@ -1,6 +1,6 @@
-//! Mounts against the model: random operations, several at a time, on small caches and under a lock
-//! server that takes locks away; then the items that are left must be those of a sound file system.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! Mounts compared with the model: concurrent random operations, with small caches and a lock
+//! server that revokes locks. The remaining items must form a consistent file system.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::{HOLDS_MAX, ROOT};
 use outrider_core::client::items::Key;
@@ -30,8 +30,8 @@ const NAMES: [&str; 6] = ["a", "b", "cc", "ddd", "a-name-that-is-longer", "e"];
 const XATTRS: [&str; 6] =
     ["user.a", "user.bb", "trusted.c", "other.d", "security.capability", "system.posix_acl_access"];
 
-/// What may go on at a time: operations of one change, on anything; those that move data, each on a
-/// file of its own; or anything, alone.
+/// The operations that may run concurrently: single-step operations on any inode; data operations,
+/// each on its own file; or any one operation alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Names,
@@ -39,7 +39,7 @@ enum Phase {
     Alone,
 }
 
-/// An open file or directory, on both sides.
+/// An open file or directory, in a mount and in the model.
 #[derive(Debug, Clone, Copy)]
 struct Open {
     mount: usize,
@@ -49,7 +49,7 @@ struct Open {
     directory: bool,
 }
 
-/// An operation on data, the bytes to write with where they are, and memory lent to it.
+/// A data operation, its request buffer with the used length, and the bytes to write.
 type DataOp = (Op, Option<(Vec<u8>, usize)>, Vec<u8>);
 
 struct Play<'m> {
@@ -57,12 +57,12 @@ struct Play<'m> {
     model: Model,
     rng: Rng,
     users: Vec<User>,
-    /// Inodes of the model by those of the mounts.
+    /// Maps the mounts' inode numbers to the model's.
     inos: BTreeMap<Ino, Ino>,
-    /// Of each mount: what it has looked up, and how often.
+    /// Each mount's looked-up inodes, with their lookup counts.
     known: Vec<BTreeMap<Ino, (FileKind, u64)>>,
     opens: Vec<Open>,
-    /// Inodes and handles that requests at work need.
+    /// Inodes and handles in use by requests in flight.
     used: BTreeMap<u64, (Vec<Ino>, Option<Handle>)>,
     phase: Phase,
     left: u64,
@@ -70,7 +70,7 @@ struct Play<'m> {
     errors: BTreeMap<OpError, u64>,
 }
 
-/// The inodes an operation names, for the model to be asked with others.
+/// The inode numbers in an operation, for translation to the model's.
 fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
     match op {
         Op::Lookup { dir, .. }
@@ -363,7 +363,7 @@ impl<'m> Play<'m> {
         Some((op, None, vec![]))
     }
 
-    /// Begins something, if the phase lets it.
+    /// Starts a random operation, if the phase allows one.
     fn begin(&mut self) {
         if self.left == 0 {
             if self.world.is_idle() {
@@ -425,7 +425,7 @@ impl<'m> Play<'m> {
         }
     }
 
-    /// Closes a handle or gives lookups back, of what no request at work needs.
+    /// Closes a handle or forgets an inode that no request in flight uses.
     fn close_or_forget(&mut self, mount: usize) {
         let directory = self.rng.chance(Chance::EVEN);
         if self.rng.chance(Chance::EVEN)
@@ -469,7 +469,7 @@ impl<'m> Play<'m> {
         self.alone(mount, &Op::Forget { ino, lookups });
     }
 
-    /// An operation that can't wait, now.
+    /// Runs an operation to completion.
     fn alone(&mut self, mount: usize, op: &Op) {
         let caller = (Caller::new(0, 0, 0), Vec::new());
         let begun = loop {
@@ -496,7 +496,7 @@ impl<'m> Play<'m> {
         }
     }
 
-    /// Asks the model the same, and compares.
+    /// Runs the same operation on the model, and compares the results.
     fn compare(&mut self, mount: usize, ended: Ended) {
         let Ended { running, result, .. } = ended;
         if matches!(running.op, Op::Forget { .. } | Op::Release { .. } | Op::Releasedir { .. }) {
@@ -529,7 +529,7 @@ impl<'m> Play<'m> {
         };
         let mut room = lent.map(|(buf, _)| buf.len());
         if let (Op::Readdir { .. }, Ok(Reply::Bytes)) = (&op, &result) {
-            // A shorter list is as good, but there must be one if there are entries.
+            // A shorter listing is valid, but it must not be empty if there are entries.
             let len = lent.unwrap().1;
             room = if len > 0 { Some(len) } else { room };
         }
@@ -538,8 +538,8 @@ impl<'m> Play<'m> {
         let context = || format!("{:?} by {user:?}", running.op);
         let (reply, done) = match (result, done) {
             (Err(error), Err(expected)) => {
-                // A removed directory no longer says what it was below, so that the next thing
-                // that is wrong is said; the model remembers.
+                // A removed directory has lost its parent, so the mount reports the next applicable
+                // error. The model still knows the parent.
                 let lost = [OpError::Invalid, OpError::NotEmpty, OpError::Stale];
                 let next = [OpError::NotFound, OpError::AccessDenied, OpError::NotPermitted];
                 let removed = lost.contains(&expected)
@@ -584,8 +584,8 @@ impl<'m> Play<'m> {
         }
     }
 
-    /// Whether another mount has removed the inode's last name, and this one doesn't have it open:
-    /// then it goes, although the kernel remembers it.
+    /// Whether another mount has removed the inode's last name and this one does not have it open.
+    /// The inode may then be deleted although the kernel still refers to it.
     fn may_go(&mut self, mount: usize, ino: Ino) -> bool {
         let op = Op::Getattr { ino: self.inos[&ino] };
         let user = &User::ROOT;
@@ -693,16 +693,16 @@ fn play(mounts: usize, seeds: std::ops::Range<u64>, operations: u64) {
 }
 
 #[test]
-fn one_mount_answers_as_the_model_does() {
+fn one_mount_matches_model_under_revokes() {
     play(1, 0..trials(60), 2500);
 }
 
 #[test]
-fn two_mounts_answer_as_one_model_does() {
+fn two_mounts_match_one_model_under_revokes() {
     play(2, 1000..1000 + trials(60), 2500);
 }
 
-/// Ends a request that is alone.
+/// Runs a single request to completion.
 fn end(world: &mut World<'_>, op: Op, data: Vec<u8>) -> Ended {
     begin(world, op, data);
     loop {
@@ -733,7 +733,7 @@ fn create(world: &mut World<'_>) -> (Ino, Handle) {
 }
 
 #[test]
-fn a_write_that_waits_for_blocks_can_be_given_up() {
+fn write_waiting_for_blocks_is_interruptible() {
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
@@ -748,7 +748,7 @@ fn a_write_that_waits_for_blocks_can_be_given_up() {
 }
 
 #[test]
-fn a_write_that_must_be_durable_is_when_its_count_is_said() {
+fn sync_write_is_durable_when_it_returns() {
     for seed in 0..20 {
         let mut memory = memory(1);
         let mut world = World::new(&mut memory, 1, seed, root_items());
@@ -771,7 +771,7 @@ fn a_write_that_must_be_durable_is_when_its_count_is_said() {
 }
 
 #[test]
-fn a_file_is_closed_whatever_is_interrupted() {
+fn release_of_file_is_not_interruptible() {
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
@@ -784,7 +784,7 @@ fn a_file_is_closed_whatever_is_interrupted() {
 }
 
 #[test]
-fn an_allocation_that_fails_gives_back_what_it_had() {
+fn failed_fallocate_returns_its_blocks() {
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
@@ -792,7 +792,7 @@ fn an_allocation_that_fails_gives_back_what_it_had() {
     let allocate = Op::Fallocate { ino, handle, at: 0, len: 1 << 20, mode };
     begin(&mut world, allocate, vec![]);
     let ended = loop {
-        // The second time, the first blocks are the file's.
+        // At the second wait for space, the file already has its first blocks.
         world.full = world.counts.waits[6] > 1;
         if let Some((_, ended)) = world.step() {
             break ended;
@@ -803,9 +803,9 @@ fn an_allocation_that_fails_gives_back_what_it_had() {
     assert_eq!(world.blocks_available(), world.lent.len() as u64);
 }
 
-/// Who writes waits for who reads already, and who comes later to read waits for both.
+/// A writer waits for earlier readers, and a later reader waits for both.
 #[test]
-fn steady_readers_let_a_writer_in() {
+fn readers_do_not_starve_writer() {
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
@@ -830,7 +830,7 @@ fn steady_readers_let_a_writer_in() {
     assert_eq!(moved, ids);
 }
 
-/// All names of a directory that is open. After each part, something happens.
+/// Lists all names of an open directory, and calls `meanwhile` after each part.
 fn list(
     world: &mut World<'_>,
     (ino, handle): (Ino, Handle),
@@ -861,7 +861,7 @@ fn list(
 }
 
 #[test]
-fn a_list_ends_and_has_each_name_that_stays() {
+fn readdir_terminates_and_lists_each_stable_name() {
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let make = |world: &mut World<'_>, text| {
@@ -886,8 +886,8 @@ fn a_list_ends_and_has_each_name_that_stays() {
     assert_eq!(list(&mut world, (ROOT, handle), |_| ()), [".", "..", "a", "b", "c", "d"]);
 }
 
-/// Directories below the root: each is in a lock group, and its index entry in a region, of its
-/// own. Told are each one's number, that of the directory it is in, and its name.
+/// Builds the items of a directory tree from (number, parent's number, name). Each directory has
+/// its own lock group and index region.
 fn directories(all: &[(u64, u64, &str)]) -> BTreeMap<Key, Vec<u8>> {
     let ino = |number: u64| Ino((number * GROUP_KEYS).max(ROOT.0));
     let mut items = root_items();
@@ -915,10 +915,10 @@ fn directories(all: &[(u64, u64, &str)]) -> BTreeMap<Key, Vec<u8>> {
     items
 }
 
-/// The locks of what is listed come before the directory's in the order, and none stays here that
-/// isn't in use.
+/// The listed inodes' locks precede the directory's in the lock order, and idle locks are not
+/// cached.
 #[test]
-fn a_list_with_attributes_ends_though_no_lock_stays() {
+fn readdirplus_terminates_without_cached_locks() {
     let tree = [(1, 2, "first"), (2, 0, "dir")];
     let mut memory = memory(1);
     let mut world = World::new(&mut memory, 1, 1, directories(&tree));
@@ -938,7 +938,7 @@ fn a_list_with_attributes_ends_though_no_lock_stays() {
     }
 }
 
-/// No other change needs as many locks, and the search for ancestors has had some before.
+/// No other operation needs as many locks, and the ancestor search has taken some before.
 #[test]
 fn a_rename_holds_the_locks_of_all_that_it_changes() {
     let tree = [(1, 0, "a"), (2, 0, "b"), (3, 2, "from"), (4, 1, "to"), (5, 3, "x"), (6, 4, "y")];
@@ -955,8 +955,8 @@ fn a_rename_holds_the_locks_of_all_that_it_changes() {
     assert_eq!(audit(&world), tree.len());
 }
 
-/// Each time that it has waited, others have taken the number that it was to get, and the next one
-/// is of another group, whose lock is here.
+/// During each wait, other creates take the inode number that this one would get. The next number
+/// is in another group, whose lock is cached.
 #[test]
 fn a_create_that_waits_long_holds_only_its_own_locks() {
     let mut memory = memory(1);
@@ -967,7 +967,7 @@ fn a_create_that_waits_long_holds_only_its_own_locks() {
         mode: NewMode { permissions: 0o644, umask: 0 },
         node: NewNode::Regular,
     };
-    // Every commit moves on to another region of the indices, whose lock is to be waited for.
+    // Every commit moves to another index region, whose lock must be waited for.
     (world.inos_lent, world.seq_steps) = (2, GROUP_KEYS..=GROUP_KEYS);
     end(&mut world, create("first"), vec![]);
     world.late = Some(begin(&mut world, create("late"), vec![]));

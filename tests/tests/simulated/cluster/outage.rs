@@ -6,8 +6,8 @@ use std::time::Duration;
 
 const SEEDS: u64 = 8;
 
-/// What many leaders' ends have taken, one line for each step of the way.
-fn tell(end: End) -> Vec<Took> {
+/// Measures failovers over several seeds, and prints one line for each milestone.
+fn measure(end: End) -> Vec<Took> {
     let all: Vec<Took> = (0..SEEDS).map(|seed| run(seed, end).unwrap()).collect();
     let row = |what: &str, of: fn(&Took) -> Duration| {
         let mut times: Vec<u128> = all.iter().map(|took| of(took).as_millis()).collect();
@@ -15,7 +15,7 @@ fn tell(end: End) -> Vec<Took> {
         let (middle, most) = (times[times.len() / 2], times[times.len() - 1]);
         println!("{end:?}: {what:<9} {:>5} {middle:>5} {most:>5} ms", times[0]);
     };
-    row("let go", |took| took.let_go);
+    row("released", |took| took.let_go);
     row("elected", |took| took.elected);
     row("serving", |took| took.serving);
     row("first", |took| took.first);
@@ -33,21 +33,21 @@ fn assert_all(took: &[Took], bound: Duration) {
 }
 
 #[test]
-fn users_wait_briefly_for_the_successor_of_a_leader_that_is_stopped() {
-    assert_all(&tell(End::Stopped), Duration::from_millis(100));
+fn failover_after_shutdown_is_brief() {
+    assert_all(&measure(End::Stopped), Duration::from_millis(100));
 }
 
 #[test]
-fn one_outage_soon_after_another_is_brief_too() {
-    assert_all(&tell(End::StoppedSoon), Duration::from_millis(200));
+fn second_failover_soon_after_first_is_brief() {
+    assert_all(&measure(End::StoppedSoon), Duration::from_millis(200));
 }
 
 #[test]
-fn users_wait_for_the_lease_of_a_leader_that_is_killed() {
-    assert_all(&tell(End::Killed), Duration::from_millis(2000));
+fn failover_after_kill_waits_for_lease() {
+    assert_all(&measure(End::Killed), Duration::from_millis(2000));
 }
 
 #[test]
-fn a_host_that_dies_is_noticed_soon() {
-    assert_all(&tell(End::HostDies), Duration::from_millis(2500));
+fn failover_after_host_death_is_bounded() {
+    assert_all(&measure(End::HostDies), Duration::from_millis(2500));
 }

@@ -1,6 +1,6 @@
-//! Traps that cluster file systems of this kind have fallen into, each as a scenario of real
-//! servers and mounts on simulated machines. `docs/internals/traps.md` has the list.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! Known bugs of similar cluster file systems, each as a test of real servers and mounts on
+//! simulated hosts. `docs/internals/pitfalls.md` has the list.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
@@ -47,7 +47,7 @@ fn name(text: &str) -> NameBuf {
     NameBuf::parse(text.as_bytes()).unwrap()
 }
 
-/// A request of user 0 at this second.
+/// A request of root at this second.
 fn asked<'a>(sec: i64, op: &'a Op, data: &'a [u8]) -> Asked<'a> {
     Asked { user: &USER, now: Time { sec, nsec: 0 }, op, data, room: Some(1 << 17) }
 }
@@ -56,7 +56,7 @@ fn call(on: &Shown, op: &Op) -> Result<Done> {
     on.clone().execute(&asked(START, op, &[]))
 }
 
-/// Makes two calls, the second so long after the first, which goes on meanwhile.
+/// Starts two calls `later` apart, and waits for both.
 fn both(calls: [(&Shown, &Op); 2], later: Duration) -> [Result<Done>; 2] {
     let begun = calls.map(|(on, op)| {
         let id = on.begin(&asked(START, op, &[]));
@@ -149,7 +149,7 @@ fn borrowed(on: &Shown) -> u64 {
 }
 
 #[test]
-fn of_two_mounts_that_make_one_name_one_does() {
+fn racing_creates_have_one_winner() {
     let [one, other] = two(1);
     let (ino, _) = created(&one, "linked");
     for (at, new) in [
@@ -173,7 +173,7 @@ fn of_two_mounts_that_make_one_name_one_does() {
 }
 
 #[test]
-fn of_two_mounts_that_remove_one_name_one_does() {
+fn racing_removals_have_one_winner() {
     let [one, other] = two(2);
     for at in 0..6 {
         let text = format!("name-{at}");
@@ -197,7 +197,7 @@ fn of_two_mounts_that_remove_one_name_one_does() {
 }
 
 #[test]
-fn what_one_mount_has_open_is_there_until_it_is_closed_there() {
+fn unlinked_file_survives_while_open_on_other_mount() {
     let [one, other] = two(3);
     let file = created(&one, "file");
     write(&one, file, &[7; 9000]);
@@ -207,7 +207,7 @@ fn what_one_mount_has_open_is_there_until_it_is_closed_there() {
     call(&one, &unlink("file")).unwrap();
     call(&one, &Op::Release { ino, handle: file.1 }).unwrap();
     call(&one, &Op::Forget { ino, lookups: 1 }).unwrap();
-    // Longer than it takes to look for what nobody uses.
+    // Longer than the orphan scan interval.
     run(&one, Duration::from_secs(30));
     assert_eq!(deleted(&one) + deleted(&other), 0);
     let read = Op::Read { ino, handle, at: 0, len: 1 << 16 };
@@ -219,7 +219,7 @@ fn what_one_mount_has_open_is_there_until_it_is_closed_there() {
 }
 
 #[test]
-fn what_a_dead_mount_has_left_without_a_name_is_deleted_by_another() {
+fn orphan_of_dead_mount_is_deleted_by_another() {
     let [one, other] = two(4);
     let file = created(&one, "file");
     write(&one, file, &[7; 9000]);
@@ -231,7 +231,7 @@ fn what_a_dead_mount_has_left_without_a_name_is_deleted_by_another() {
 }
 
 #[test]
-fn whoever_has_a_file_open_is_told_once_that_a_flush_has_failed() {
+fn failed_flush_is_reported_once_per_open_file() {
     let [one, _] = two(7);
     let files = ["file", "other"].map(|text| created(&one, text));
     let sync = |(ino, handle)| call(&one, &Op::Fsync { ino, handle, data_only: false }).map(drop);
@@ -239,17 +239,17 @@ fn whoever_has_a_file_open_is_told_once_that_a_flush_has_failed() {
     write(&one, files[0], &[7; 9000]);
     let fail = |at: &mut Platform, _| at.flushes_to_fail = 1;
     one.world.borrow_mut().with(one.host, fail).unwrap();
-    // What is changed becomes durable by itself, at the second try.
+    // The periodic commit succeeds at its second attempt.
     run(&one, Duration::from_secs(5));
     one.until("a flush has failed", |at| at.flushes_to_fail == 0);
     assert_eq!(files.map(sync), [Err(OpError::Io); 2]);
     assert_eq!(files.map(sync), [Ok(()); 2]);
     let later = (files[0].0, opened(&one, files[0].0));
-    assert_eq!(sync(later), Ok(()), "who lost data knows");
+    assert_eq!(sync(later), Ok(()), "a later open sees no error");
 }
 
 #[test]
-fn a_read_only_mount_changes_nothing_and_is_in_nobodys_way() {
+fn read_only_mount_changes_and_blocks_nothing() {
     let mut world = calm(6, 1, MountLimits::small());
     let volume = volume(world.disk().durable()).unwrap();
     let limits = MountLimits::small();
@@ -268,7 +268,7 @@ fn a_read_only_mount_changes_nothing_and_is_in_nobodys_way() {
     let handle = opened(&reader, ino);
     files.iter().for_each(|(text, _)| drop(call(&writer, &unlink(text)).unwrap()));
     fsync(&writer, files[0].1);
-    // Nobody is left but who only reads, and would find both if it looked.
+    // Only the read-only mount remains. An orphan scan there would find both files.
     writer.world.borrow_mut().crash(writer.host);
     run(&reader, Duration::from_secs(60));
     writer.restart();
@@ -279,7 +279,7 @@ fn a_read_only_mount_changes_nothing_and_is_in_nobodys_way() {
     let read = Op::Read { ino, handle, at: 0, len: 1 << 16 };
     assert_eq!(call(&reader, &read).unwrap().data, [7; 9000]);
     refuses_changes(&reader, kept);
-    // The last to use it leaves it to others.
+    // The read-only mount closes the file last, and leaves the deletion to others.
     call(&reader, &Op::Release { ino, handle }).unwrap();
     for ino in [ino, unused] {
         call(&reader, &Op::Forget { ino, lookups: 1 }).unwrap();
@@ -290,7 +290,7 @@ fn a_read_only_mount_changes_nothing_and_is_in_nobodys_way() {
     reader.unmount();
 }
 
-/// Whatever would change something is refused, whether the kernel has looked or not.
+/// Checks that every modifying operation fails with EROFS, even if the kernel did not reject it.
 fn refuses_changes(on: &Shown, ino: Ino) {
     let how = |access, truncate| OpenHow { access, truncate, clear_setid: false };
     let name = name("kept");
@@ -309,7 +309,7 @@ fn refuses_changes(on: &Shown, ino: Ino) {
 }
 
 #[test]
-fn a_link_to_what_loses_its_last_name_is_made_or_not() {
+fn link_racing_last_unlink_is_atomic() {
     let [one, other] = two(5);
     let mut made = 0;
     for at in 0..12 {
@@ -329,7 +329,7 @@ fn a_link_to_what_loses_its_last_name_is_made_or_not() {
         for on in [&one, &other] {
             call(on, &Op::Forget { ino, lookups: 1 }).unwrap();
         }
-        // What is to be deleted is.
+        // Lets orphans be deleted.
         run(&one, Duration::from_secs(15));
         for on in [&one, &other] {
             match (&ends[1], lookup(on, ROOT, &second)) {
@@ -346,7 +346,7 @@ fn a_link_to_what_loses_its_last_name_is_made_or_not() {
 }
 
 #[test]
-fn a_file_that_is_cut_and_grows_again_ends_in_zeros_everywhere() {
+fn truncate_then_extend_reads_zeros_on_all_mounts() {
     let [one, other] = two(6);
     let file = created(&one, "file");
     write(&one, file, &[7; 9000]);
@@ -363,7 +363,7 @@ fn a_file_that_is_cut_and_grows_again_ends_in_zeros_everywhere() {
 }
 
 #[test]
-fn a_file_moves_into_the_root_and_what_it_replaces_knows_when() {
+fn rename_into_root_updates_ctime_of_replaced_inode() {
     let [one, other] = two(7);
     let Reply::Entry(dir) =
         call(&one, &Op::Mkdir { dir: ROOT, name: name("dir"), mode: MODE }).unwrap().reply
@@ -392,7 +392,7 @@ fn a_file_moves_into_the_root_and_what_it_replaces_knows_when() {
 }
 
 #[test]
-fn what_was_changed_just_before_unmounting_is_there() {
+fn changes_just_before_unmount_persist() {
     let [one, other] = two(8);
     let file = created(&one, "file");
     write(&one, file, &[7; 9000]);
@@ -411,9 +411,9 @@ fn what_was_changed_just_before_unmounting_is_there() {
     assert_eq!(deleted(&one) + deleted(&other), 1, "with all its blocks");
 }
 
-/// Nobody who waits for a lock stands in the way of what its holder must say to give it back.
+/// Requests that wait for locks do not block the messages that release locks.
 #[test]
-fn more_is_taken_back_at_once_than_may_be_asked_at_once() {
+fn revokes_beyond_request_window_do_not_deadlock() {
     let [one, other] = two(9);
     let mut dirs = Vec::new();
     for at in 0..48 {
@@ -427,7 +427,7 @@ fn more_is_taken_back_at_once_than_may_be_asked_at_once() {
             let set = SetAttr { mtime, ..SetAttr::default() };
             call(&one, &Op::Setattr { ino: *ino, handle: None, set }).unwrap();
         }
-        // Both want all of them in the same moment.
+        // Both mounts request all of them at once.
         let op = |ino: &Ino| Op::Getattr { ino: *ino };
         let asks: Vec<_> = dirs
             .iter()
@@ -441,15 +441,15 @@ fn more_is_taken_back_at_once_than_may_be_asked_at_once() {
     }
 }
 
-/// A change under a lock that is wanted back isn't durable yet, and the leader that wants it goes,
-/// at any moment of that. The next one hears of the lock as it is held, not as it will be.
+/// The leader crashes at each point of a revoke while a change under that lock is not yet durable.
+/// The next leader recovers the lock in its held mode, not in its target mode.
 #[test]
-fn a_leader_that_goes_while_a_lock_is_taken_back_loses_no_change() {
+fn leader_crash_during_revoke_loses_no_change() {
     let [one, other] = mounted(voters(10, 2, 2), [2, 3]);
     let file = created(&one, "file");
     fsync(&one, file);
     let ino = lookup(&other, ROOT, "file").unwrap().ino;
-    // Changes that were not on their way, on their way, and through when the leader went.
+    // Counts changes that were unsent, in flight and committed when the leader crashed.
     let mut times = [0; 3];
     for turn in 0..28 {
         let mtime = Some(SetTime::To(Time { sec: START + turn, nsec: 0 }));
@@ -478,9 +478,9 @@ fn a_leader_that_goes_while_a_lock_is_taken_back_loses_no_change() {
     assert!(times.iter().all(|count| *count > 1), "{times:?}");
 }
 
-/// What is cut off a file belongs to it until that is durable: a crash before brings it back.
+/// Truncated blocks belong to the file until the truncation is durable, because a crash undoes it.
 #[test]
-fn what_a_crash_brings_back_has_not_been_written_over() {
+fn truncated_blocks_are_not_reused_before_commit() {
     let [one, other] = two(11);
     let file = created(&one, "file");
     write(&one, file, &[7; 60_000]);
@@ -491,7 +491,7 @@ fn what_a_crash_brings_back_has_not_been_written_over() {
         write(&one, next, &[8; 60_000]);
         write(&one, file, &[9; 60_000]);
     }
-    // Whatever of this was durable by itself: the file is one of what it was.
+    // Whichever changes were committed, the file has one of its versions.
     one.world.borrow_mut().crash(one.host);
     run(&other, Duration::from_secs(30));
     let ino = lookup(&other, ROOT, "file").unwrap().ino;
@@ -500,9 +500,9 @@ fn what_a_crash_brings_back_has_not_been_written_over() {
     assert!(same(7) || same(9) || same(0), "{:?}", &found[..16.min(found.len())]);
 }
 
-/// Mounts come, use the volume, and go, in good order or not: nothing stays theirs.
+/// Mounts that unmount cleanly or crash leave no state on the server.
 #[test]
-fn mounts_that_come_and_go_keep_nothing() {
+fn departed_mounts_leave_no_server_state() {
     let [one, other] = two(12);
     for turn in 0..6 {
         let file = created(&one, &format!("file-{turn}"));
@@ -529,7 +529,7 @@ fn mounts_that_come_and_go_keep_nothing() {
 }
 
 #[test]
-fn growing_by_allocation_is_a_change_of_data() {
+fn extending_fallocate_is_a_data_change() {
     let [one, _] = two(13);
     let file = created(&one, "file");
     one.until("its transaction is over", |at| at.mount.usage().dirty_items == 0);

@@ -1,4 +1,4 @@
-//! The metadata server among faults: a few seeds, each run twice; and one that is stopped.
+//! The metadata server under faults: a few seeds, each run twice, and a clean shutdown.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::format::run::SEGMENT_BLOCKS;
@@ -11,7 +11,7 @@ use outrider_tests::sim::world::World;
 use std::collections::BTreeMap;
 
 #[test]
-fn every_commit_passes_the_census_and_every_mount_gets_home() {
+fn every_commit_accounts_for_all_blocks_and_mounts_finish() {
     let mut work: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 24..36 {
         let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
@@ -41,12 +41,12 @@ fn every_commit_passes_the_census_and_every_mount_gets_home() {
         ("runs moved down", 20),
         ("readings of all items", 300),
     ] {
-        assert!(work[what] >= least, "too little was done to prove anything: {what}");
+        assert!(work[what] >= least, "count too low: {what}");
     }
 }
 
 #[test]
-fn mounts_that_say_nothing_of_what_they_merge_hold_nobody_up_for_long() {
+fn silent_compactors_do_not_stall_the_cluster() {
     let report = SCENARIO.run(&mut unanswered(1));
     assert_eq!(report.violation, None);
     let work: BTreeMap<&str, u64> = report.work.into_iter().collect();
@@ -54,15 +54,15 @@ fn mounts_that_say_nothing_of_what_they_merge_hold_nobody_up_for_long() {
     assert_eq!(work["compactions by clients"], 0);
 }
 
-/// What a server has begun by itself: merges, blocks written for them, clients asked for one, and
-/// evictions.
+/// Counters of work that a server starts by itself: compactions, their blocks, remote compaction
+/// requests, and evictions.
 fn begun(server: &Server<'_>) -> [u64; 4] {
     let Counters { merging, evictions, .. } = server.counters();
     [merging.merges, merging.blocks, merging.asked, evictions]
 }
 
 #[test]
-fn a_server_that_is_stopped_lets_go_of_its_slot_and_another_leads() {
+fn shutdown_releases_slot_and_another_server_leads() {
     let serves = |world: &World, host| {
         world.guest::<Server<'_>>(host).is_some_and(|server| server.serving().is_some())
     };
@@ -70,14 +70,14 @@ fn a_server_that_is_stopped_lets_go_of_its_slot_and_another_leads() {
     for seed in 0..10 {
         let mut world = (SCENARIO.world)(seed);
         let servers = || (0..SERVERS).map(HostId);
-        // One that has merged has more to merge.
+        // A server that has compacted will have more to compact.
         let is_busy = |world: &World, host| {
             let merged = |server: &Server<'_>| server.counters().merging.merges > 0;
             serves(world, host) && world.guest::<Server<'_>>(host).is_some_and(merged)
         };
         let any = |world: &World| servers().any(|host| is_busy(world, host));
-        // Here faults don't end, so they may keep everybody from leading; that somebody does when
-        // they have ended, the scenario demands of every seed.
+        // Faults never stop here, so there may be no leader. The scenario itself requires one after
+        // faults have stopped.
         if !world.run_until(MINUTE, any).unwrap() {
             continue;
         }
@@ -92,7 +92,7 @@ fn a_server_that_is_stopped_lets_go_of_its_slot_and_another_leads() {
             |world: &World| world.guest::<Server<'_>>(first).is_some_and(|server| server.is_over());
         let over = |world: &World| is_stopped(world) || world.boots(first) > boots;
         assert_eq!(world.run_until(MINUTE, over), Ok(true), "seed {seed}");
-        // From then on, unless it has crashed.
+        // The server stays inactive from now on, unless it has crashed.
         let stands_still = |world: &World| {
             let same = world.guest::<Server<'_>>(first).filter(|_| world.boots(first) == boots);
             same.is_some_and(|server| {
@@ -111,7 +111,7 @@ fn a_server_that_is_stopped_lets_go_of_its_slot_and_another_leads() {
     assert!(still >= 3, "{still} were there to the end");
 }
 
-/// The cursor for space of runs in the newest root of whoever serves, and who that is.
+/// The leader, and the run allocation cursor in its newest root.
 fn cursor(world: &World) -> Option<(HostId, u64)> {
     (0..SERVERS).map(HostId).find_map(|host| {
         let server = world.guest::<Server<'_>>(host)?;
@@ -121,14 +121,14 @@ fn cursor(world: &World) -> Option<(HostId, u64)> {
 }
 
 #[test]
-fn space_for_runs_is_taken_in_turn_under_each_leader() {
+fn run_allocation_cursor_survives_failover() {
     let mut world = quiet(4, &[]);
     let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
     for turn in 1..=600 {
         assert_eq!(world.run_until(100 * MILLI, |_| false), Ok(false));
         let Some((leader, at)) = cursor(&world) else { continue };
-        // The first lap ends where the volume does. In later ones, what is free next to runs that
-        // have stayed may be too short for what is wanted.
+        // The first lap ends at the end of the volume. In later laps the free extents between
+        // surviving runs may be too short.
         if at < last {
             assert!(back > 0 || last + SEGMENT_BLOCKS > BLOCKS, "back from {last} to {at}");
             back += 1;

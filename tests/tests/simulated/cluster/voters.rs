@@ -1,5 +1,5 @@
-//! Which voter leads when not every mount reaches every voter: what is cut is the network, or a
-//! voter's way to the disk, and nothing else goes wrong.
+//! Leader choice when not every mount reaches every voter. The only faults are network partitions
+//! and the loss of a voter's disk path.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::client::mount::MountState;
@@ -38,7 +38,7 @@ impl Cluster {
         self.world.guest(host).unwrap()
     }
 
-    /// Who serves and may act.
+    /// The server that serves and may act, and its term.
     fn leader(&self) -> Option<(HostId, Term)> {
         (0..self.voters).map(HostId).find_map(|host| {
             let server: &Server<'static> = self.world.guest(host)?;
@@ -64,10 +64,10 @@ impl Cluster {
             }
             self.run(Duration::from_millis(100));
         }
-        panic!("never: {what}");
+        panic!("timed out: {what}");
     }
 
-    /// The network between two machines is cut, in both directions.
+    /// Partitions two hosts in both directions.
     fn cut(&mut self, one: HostId, other: HostId, how_long: Duration) {
         self.world.block(one, other, how_long);
         self.world.block(other, one, how_long);
@@ -90,7 +90,7 @@ fn slot(host: HostId) -> Slot {
 }
 
 #[test]
-fn a_leader_that_no_mount_reaches_hands_over_to_a_voter_that_they_reach() {
+fn unreachable_leader_hands_over_to_reachable_voter() {
     for seed in 0..4 {
         let mut cluster = Cluster::new(seed, 3, 2);
         let (first, term) = cluster.leader().unwrap();
@@ -103,13 +103,13 @@ fn a_leader_that_no_mount_reaches_hands_over_to_a_voter_that_they_reach() {
         });
         let (second, _) = cluster.leader().unwrap();
         let Some(Loss::Outnumbered(by)) = cluster.loss(first) else {
-            panic!("seed {seed}: it did not let go by itself");
+            panic!("seed {seed}: the leader did not step down");
         };
         assert_ne!(by, slot(first));
         cluster.until("the mounts work again", |cluster| {
             mounts.iter().all(|mount| cluster.works(*mount))
         });
-        // There it stays, also when the way to the first is whole again.
+        // Leadership stays there, even after the partition heals.
         let elected = cluster.leader().unwrap();
         cluster.run(MINUTE * 3);
         assert_eq!(cluster.leader(), Some(elected), "seed {seed}");
@@ -119,7 +119,7 @@ fn a_leader_that_no_mount_reaches_hands_over_to_a_voter_that_they_reach() {
 }
 
 #[test]
-fn a_voter_that_no_mount_reaches_lets_another_lead_when_the_leader_is_killed() {
+fn reachable_voter_leads_after_leader_crash() {
     for seed in 0..4 {
         let mut cluster = Cluster::new(seed, 3, 2);
         let (first, _) = cluster.leader().unwrap();
@@ -131,7 +131,7 @@ fn a_voter_that_no_mount_reaches_lets_another_lead_when_the_leader_is_killed() {
         }
         cluster.run(SECOND);
         cluster.world.crash(first);
-        // Whoever claims first may be the one that nobody reaches; it doesn't stay.
+        // The unreachable voter may claim first, but does not stay leader.
         cluster.until("the mounts work again", |cluster| {
             let leads = cluster.leader().is_some_and(|(host, _)| host == reached);
             leads && mounts.iter().all(|mount| cluster.works(*mount))
@@ -140,21 +140,20 @@ fn a_voter_that_no_mount_reaches_lets_another_lead_when_the_leader_is_killed() {
 }
 
 #[test]
-fn a_tie_changes_nothing() {
+fn tie_in_reachability_keeps_leader() {
     let mut cluster = Cluster::new(7, 2, 2);
     let (first, term) = cluster.leader().unwrap();
     let other = HostId(1 - first.0);
     let lost = cluster.mounts().next().unwrap();
     cluster.cut(first, lost, MINUTE);
-    cluster.until("it knocks at the other voter", |cluster| {
-        cluster.server(other).counters().knocks > 0
-    });
+    cluster
+        .until("it probes the other voter", |cluster| cluster.server(other).counters().knocks > 0);
     cluster.run(SECOND * 20);
     assert_eq!(cluster.leader(), Some((first, term)));
 }
 
 #[test]
-fn a_voter_without_a_disk_deposes_nobody() {
+fn voter_without_disk_does_not_depose_leader() {
     let mut cluster = Cluster::new(8, 2, 2);
     let (first, term) = cluster.leader().unwrap();
     let other = HostId(1 - first.0);
@@ -164,15 +163,14 @@ fn a_voter_without_a_disk_deposes_nobody() {
     for mount in &mounts {
         cluster.cut(first, *mount, SECOND * 30);
     }
-    cluster.until("they knock at the other voter", |cluster| {
-        cluster.server(other).counters().knocks > 0
-    });
+    cluster
+        .until("they probe the other voter", |cluster| cluster.server(other).counters().knocks > 0);
     cluster.run(SECOND * 20);
-    assert_eq!(cluster.leader(), Some((first, term)), "nobody else could lead");
+    assert_eq!(cluster.leader(), Some((first, term)), "no other voter could lead");
 }
 
 #[test]
-fn a_leader_without_a_disk_is_followed_by_another_and_still_hears_knocks() {
+fn leader_without_disk_is_replaced_and_still_answers_probes() {
     let mut cluster = Cluster::new(9, 2, 2);
     let (first, term) = cluster.leader().unwrap();
     cluster.world.cut_disk(first);
@@ -186,7 +184,7 @@ fn a_leader_without_a_disk_is_followed_by_another_and_still_hears_knocks() {
 }
 
 #[test]
-fn the_last_voter_that_writes_is_needed_as_long_as_a_mount_is_there() {
+fn last_active_voter_is_needed_while_mounts_remain() {
     let mut cluster = Cluster::new(10, 2, 2);
     let (first, _) = cluster.leader().unwrap();
     let other = HostId(1 - first.0);
@@ -194,11 +192,11 @@ fn the_last_voter_that_writes_is_needed_as_long_as_a_mount_is_there() {
     assert!(!cluster.server(other).is_needed(), "it doesn't lead");
     cluster.world.with(first, |server: &mut Server<'_>, _| server.stop()).unwrap();
     let mounts: Vec<HostId> = cluster.mounts().collect();
-    cluster.until("the mounts have gone over", |cluster| {
+    cluster.until("the mounts have failed over", |cluster| {
         let over = cluster.leader().is_some_and(|(host, _)| host == other);
         over && mounts.iter().all(|mount| cluster.works(*mount))
     });
-    cluster.until("nobody else writes", |cluster| cluster.server(other).is_needed());
+    cluster.until("no other voter writes", |cluster| cluster.server(other).is_needed());
     for mount in &mounts {
         assert!(cluster.server(other).is_needed(), "a mount is there");
         cluster.world.with(*mount, |at: &mut Platform, now| at.mount.leave(now)).unwrap();

@@ -1,4 +1,4 @@
-//! The crash explorer finds what a journal gets wrong, and finds nothing where all is right.
+//! Tests that the crash explorer finds the bugs of a toy journal, and none in a correct one.
 //!
 //! The journal: entry `k` is a data block at `2 k + 1` and a commit block at `2 k + 2`. The data
 //! goes first and is flushed, then the commit block, and the flush after that acknowledges the
@@ -6,7 +6,7 @@
 //! and a checksum of both.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use crate::puppets::{finish, pull, puppets};
+use crate::fake_nodes::{fake_nodes, finish, with_node};
 use outrider_core::crc32c::crc32c;
 use outrider_hal::{BLOCK_BYTES, Block};
 use outrider_tests::crash::{Bounds, Counts, Cut, Recording, Step, explore};
@@ -14,7 +14,7 @@ use outrider_tests::sim::disk_image::Image;
 
 const ENTRIES: u64 = 4;
 
-/// What a journal forgets.
+/// The step that the journal omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     Nothing,
@@ -49,7 +49,7 @@ fn record(fault: Fault) -> Recording {
     disk
 }
 
-/// Recovers, and demands that what is committed is whole, and what is acknowledged committed.
+/// Recovers, and checks that committed entries are intact and acknowledged ones are committed.
 fn recover(cut: &Cut, image: &Image, fault: Fault) -> Result<(), String> {
     for number in 1..=ENTRIES {
         let commit = &image.block(2 * number + 2).0;
@@ -64,7 +64,7 @@ fn recover(cut: &Cut, image: &Image, fault: Fault) -> Result<(), String> {
         }
         let data = body[BLOCK_BYTES - 8];
         if data != 100 + number as u8 || image.block(2 * number + 1).0 != [data; BLOCK_BYTES] {
-            return Err(format!("entry {number} is committed and not whole"));
+            return Err(format!("entry {number} is committed and corrupt"));
         }
     }
     Ok(())
@@ -88,25 +88,25 @@ fn a_correct_journal_passes() {
 }
 
 #[test]
-fn a_missing_flush_before_the_commit_is_caught() {
-    let story = try_journal(Fault::FlushBeforeCommit).unwrap_err();
-    assert!(story.starts_with("power cut after step 2: entry 1 is committed and not whole"));
-    let lines: Vec<&str> = story.lines().collect();
-    assert!(lines[3].contains("block        3") && lines[3].ends_with("lost"), "{story}");
-    assert!(lines[4].contains("block        4") && lines[4].ends_with("landed"), "{story}");
-    assert_eq!(lines.len(), 5, "{story}");
+fn missing_flush_before_commit_is_detected() {
+    let report = try_journal(Fault::FlushBeforeCommit).unwrap_err();
+    assert!(report.starts_with("power cut after step 2: entry 1 is committed and corrupt"));
+    let lines: Vec<&str> = report.lines().collect();
+    assert!(lines[3].contains("block        3") && lines[3].ends_with("lost"), "{report}");
+    assert!(lines[4].contains("block        4") && lines[4].ends_with("landed"), "{report}");
+    assert_eq!(lines.len(), 5, "{report}");
 }
 
 #[test]
-fn a_missing_flush_before_the_answer_is_caught() {
-    let story = try_journal(Fault::FlushBeforeAnswer).unwrap_err();
-    assert!(story.starts_with("power cut after step 4: entry 1 was acknowledged and is gone"));
+fn missing_flush_before_reply_is_detected() {
+    let report = try_journal(Fault::FlushBeforeAnswer).unwrap_err();
+    assert!(report.starts_with("power cut after step 4: entry 1 was acknowledged and is gone"));
 }
 
 #[test]
-fn blindness_for_torn_writes_is_caught() {
-    let story = try_journal(Fault::Checksum).unwrap_err();
-    assert!(story.contains("entry 1 is committed and not whole") && story.contains("torn"));
+fn missing_checksum_is_detected() {
+    let report = try_journal(Fault::Checksum).unwrap_err();
+    assert!(report.contains("entry 1 is committed and corrupt") && report.contains("torn"));
 }
 
 #[test]
@@ -147,15 +147,15 @@ fn later_writes_of_a_block_win_and_covered_ones_stay() {
     assert_eq!(after_flush.into_iter().collect::<Vec<u8>>(), [2, 3]);
 }
 
-/// The same through the simulator: what a node does is recorded at its disk.
+/// The simulated disk records a node's I/O for the explorer.
 #[test]
 fn a_node_in_the_simulator_is_recorded() {
-    let mut world = puppets(1, 1, &[], 1);
+    let mut world = fake_nodes(1, 1, &[], 1);
     world.disk_mut().record();
     for number in 1..=3 {
-        pull(&mut world, 0, |puppet| puppet.write(10 * number, number, number as u8));
+        with_node(&mut world, 0, |node| node.write(10 * number, number, number as u8));
         assert!(finish(&mut world, 0, 10 * number));
-        pull(&mut world, 0, |puppet| puppet.flush(10 * number + 1));
+        with_node(&mut world, 0, |node| node.flush(10 * number + 1));
         assert!(finish(&mut world, 0, 10 * number + 1));
         world.disk_mut().mark(number);
     }

@@ -1,5 +1,5 @@
-//! The simulator proves itself: equal seeds give equal runs, hangs and leaks are found, every fault
-//! happens.
+//! Tests of the simulator: equal seeds give equal runs, hangs and nondeterminism are detected, and
+//! every fault occurs.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use outrider_core::node::{Action, Event, More, Node};
@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 #[test]
-fn the_same_seed_gives_the_same_run_and_another_seed_another() {
+fn run_is_a_function_of_its_seed() {
     for scenario in ALL {
         // A run of whole clusters takes a hundred times as long as one of the small scenarios.
         let seeds = match scenario.name {
@@ -26,7 +26,7 @@ fn the_same_seed_gives_the_same_run_and_another_seed_another() {
         };
         let mut hashes = std::collections::BTreeSet::new();
         for seed in 0..seeds {
-            // Both worlds stand at once, so that no address is the same in both.
+            // Both worlds exist at once, so their addresses differ.
             let (mut one, mut two) = ((scenario.world)(seed), (scenario.world)(seed));
             // Keeping the text must not matter.
             if seed % 4 == 0 {
@@ -46,9 +46,9 @@ fn the_same_seed_gives_the_same_run_and_another_seed_another() {
 fn every_fault_happens() {
     let mut all = Coverage::new();
     let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 30 };
-    // The first takes two connections between the same two machines, which the nodes of a cluster
-    // seldom have: hundreds of their seeds, or the counters, which have many. The second takes a
-    // crash while something is written, and where there are files that is seldom so.
+    // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
+    // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in scenarios
+    // with files.
     let rare = |scenario: &Scenario| match scenario.name {
         "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
         _ => FaultSet::of(&[Fault::NetReorder]),
@@ -60,7 +60,7 @@ fn every_fault_happens() {
             let report = scenario.run(&mut (scenario.world)(seed));
             assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
             coverage.add(&report.coverage);
-            // The counters have what the others seldom do.
+            // `counter` runs all its seeds, to cover the rare faults.
             if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
                 break;
             }
@@ -83,11 +83,11 @@ struct Misfit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum How {
-    /// Not at all.
+    /// No misbehaviour.
     Well,
     /// Does things in the order of a hash map.
     HashOrder,
-    /// Takes an address for a number.
+    /// Uses a memory address as data.
     Address,
     /// Reads the wall clock.
     WallClock,
@@ -171,7 +171,7 @@ impl Node<'static> for Misfit {
     }
 }
 
-/// Demands a hundred ticks.
+/// Requires a hundred ticks.
 struct HundredTicks;
 
 impl Checker for HundredTicks {
@@ -220,14 +220,14 @@ fn a_node_that_hangs_is_found() {
 }
 
 #[test]
-fn a_node_that_never_rests_does_not_stop_time() {
+fn busy_node_does_not_stop_time() {
     for how in [How::Spins, How::WakesInThePast] {
         let mut world = misfit(how);
         assert_eq!(world.settle(10 * SECOND), Ok(()), "{how:?}");
     }
 }
 
-/// Waits for what never comes.
+/// A checker that never settles.
 struct Waiting;
 
 impl Checker for Waiting {
@@ -241,7 +241,7 @@ impl Checker for Waiting {
 }
 
 #[test]
-fn a_node_that_is_busy_with_nothing_is_found() {
+fn livelock_of_node_is_detected() {
     let mut world = misfit(How::Spins);
     world.add_checker(Waiting);
     world.limit_turns(100_000);
@@ -249,12 +249,12 @@ fn a_node_that_is_busy_with_nothing_is_found() {
     assert_eq!(violation.what, "livelocks: waits");
 }
 
-/// Never satisfied.
-struct Sulking;
+/// A checker that fails at the seventh tick.
+struct Failing;
 
-impl Checker for Sulking {
+impl Checker for Failing {
     fn name(&self) -> &'static str {
-        "sulking"
+        "failing"
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
@@ -264,11 +264,11 @@ impl Checker for Sulking {
 }
 
 #[test]
-fn what_a_checker_finds_ends_the_run_at_once() {
+fn violation_ends_run_at_once() {
     let mut world = misfit(How::Well);
-    world.add_checker(Sulking);
+    world.add_checker(Failing);
     let violation = world.run(10 * SECOND).unwrap_err();
-    assert_eq!((violation.checker, violation.what.as_str()), ("sulking", "seven"));
+    assert_eq!((violation.checker, violation.what.as_str()), ("failing", "seven"));
     assert!(violation.at <= world.now() && world.now().0 < 2_000_000_000);
 }
 

@@ -1,7 +1,7 @@
-//! Streams are streams: nothing lost, doubled or swapped inside one, whatever else goes wrong.
+//! Tests of the simulated network: no fault loses, duplicates or reorders bytes within a stream.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use crate::puppets::{closed, connect, dial, endpoint, pull, puppet, puppets, wait};
+use crate::fake_nodes::{closed, connect, dial, endpoint, fake_nodes, node, wait, with_node};
 use outrider_core::node::Action;
 use outrider_hal::StreamId;
 use outrider_tests::sim::fake_node::Seen;
@@ -32,13 +32,13 @@ fn everything_arrives_once_and_in_order() {
     let mut coverage = Coverage::new();
     for seed in 0..60 {
         // Without partitions, which may end a connection.
-        let mut world = puppets(seed, 2, &UNRELIABLE[..5], 4);
+        let mut world = fake_nodes(seed, 2, &UNRELIABLE[..5], 4);
         let (here, there) = connect(&mut world, 0, 1);
         let (out, back) = (noise(seed, 5000), noise(seed + 1, 3000));
-        pull(&mut world, 0, |puppet| puppet.say(here, &out));
-        pull(&mut world, 1, |puppet| puppet.say(there, &back));
+        with_node(&mut world, 0, |node| node.say(here, &out));
+        with_node(&mut world, 1, |node| node.say(there, &back));
         wait(&mut world, |world| {
-            let (got_out, got_back) = (puppet(world, 1).heard(there), puppet(world, 0).heard(here));
+            let (got_out, got_back) = (node(world, 1).heard(there), node(world, 0).heard(here));
             assert!(out.starts_with(got_out) && back.starts_with(got_back));
             got_out.len() == out.len() && got_back.len() == back.len()
         });
@@ -55,14 +55,14 @@ fn a_cut_leaves_a_prefix_of_any_length() {
     let (mut resets, mut half_open) = (0, 0);
     for seed in 0..200 {
         let faults = [UNRELIABLE, &[Fault::NetReset]].concat();
-        let mut world = puppets(seed, 2, &faults, 10);
+        let mut world = fake_nodes(seed, 2, &faults, 10);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 4000);
-        pull(&mut world, 0, |puppet| puppet.say(here, &out));
+        with_node(&mut world, 0, |node| node.say(here, &out));
         world.run(5 * SECOND).unwrap();
         world.crash(HostId(0));
         world.run_until(5 * MINUTE, |world| closed(world, 1, there)).unwrap();
-        let got = puppet(&world, 1).heard(there).to_vec();
+        let got = node(&world, 1).heard(there).to_vec();
         assert!(out.starts_with(&got));
         lens.insert(got.len());
         resets += world.coverage().count(Fault::NetReset);
@@ -73,32 +73,32 @@ fn a_cut_leaves_a_prefix_of_any_length() {
 }
 
 #[test]
-fn the_last_words_before_a_close_arrive() {
-    let mut world = puppets(5, 2, &[Fault::NetDelay, Fault::NetPartialRecv], 10);
+fn data_sent_before_close_arrives() {
+    let mut world = fake_nodes(5, 2, &[Fault::NetDelay, Fault::NetPartialRecv], 10);
     let (here, there) = connect(&mut world, 0, 1);
     let out = noise(1, 50);
-    pull(&mut world, 0, |puppet| puppet.say(here, &out));
-    wait(&mut world, |world| puppet(world, 0).unsent(here) == 0);
-    pull(&mut world, 0, |puppet| puppet.act(Action::Close(here)));
+    with_node(&mut world, 0, |node| node.say(here, &out));
+    wait(&mut world, |world| node(world, 0).unsent(here) == 0);
+    with_node(&mut world, 0, |node| node.act(Action::Close(here)));
     wait(&mut world, |world| closed(world, 1, there));
-    assert_eq!(puppet(&world, 1).heard(there), out);
-    assert!(!closed(&world, 0, here), "who closes hears nothing of it");
+    assert_eq!(node(&world, 1).heard(there), out);
+    assert!(!closed(&world, 0, here), "the closing side gets no event");
 }
 
 #[test]
-fn a_close_may_cut_the_last_words_at_any_byte() {
+fn reset_may_truncate_data_at_any_byte() {
     let mut lens = std::collections::BTreeSet::new();
     for seed in 0..60 {
         // The bytes travel in one piece: they fit the smallest window.
-        let mut world = puppets(seed, 2, &[Fault::NetReset], 1000);
+        let mut world = fake_nodes(seed, 2, &[Fault::NetReset], 1000);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 60);
-        pull(&mut world, 0, |puppet| puppet.say(here, &out));
-        wait(&mut world, |world| puppet(world, 0).unsent(here) == 0);
-        pull(&mut world, 0, |puppet| puppet.act(Action::Close(here)));
+        with_node(&mut world, 0, |node| node.say(here, &out));
+        wait(&mut world, |world| node(world, 0).unsent(here) == 0);
+        with_node(&mut world, 0, |node| node.act(Action::Close(here)));
         wait(&mut world, |world| closed(world, 1, there));
-        assert!(out.starts_with(puppet(&world, 1).heard(there)));
-        lens.insert(puppet(&world, 1).heard(there).len());
+        assert!(out.starts_with(node(&world, 1).heard(there)));
+        lens.insert(node(&world, 1).heard(there).len());
     }
     assert!(lens.len() > 10, "only these lengths: {lens:?}");
 }
@@ -106,84 +106,84 @@ fn a_close_may_cut_the_last_words_at_any_byte() {
 #[test]
 fn a_reader_that_does_not_read_stops_its_writer() {
     for seed in 0..10 {
-        let mut world = puppets(seed, 2, &[], 1);
+        let mut world = fake_nodes(seed, 2, &[], 1);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 1 << 18);
-        pull(&mut world, 1, |puppet| puppet.turn_deaf(there, true));
-        pull(&mut world, 0, |puppet| puppet.say(here, &out));
+        with_node(&mut world, 1, |node| node.turn_deaf(there, true));
+        with_node(&mut world, 0, |node| node.say(here, &out));
         world.run_until(MINUTE, |_| false).unwrap();
-        let unsent = puppet(&world, 0).unsent(here);
+        let unsent = node(&world, 0).unsent(here);
         assert!(unsent >= (1 << 18) - (1 << 17), "a window of {} bytes", (1 << 18) - unsent);
-        assert!(puppet(&world, 1).heard(there).is_empty());
-        pull(&mut world, 1, |puppet| puppet.turn_deaf(there, false));
-        wait(&mut world, |world| puppet(world, 1).heard(there).len() == out.len());
-        assert_eq!(puppet(&world, 1).heard(there), out);
+        assert!(node(&world, 1).heard(there).is_empty());
+        with_node(&mut world, 1, |node| node.turn_deaf(there, false));
+        wait(&mut world, |world| node(world, 1).heard(there).len() == out.len());
+        assert_eq!(node(&world, 1).heard(there), out);
     }
 }
 
 #[test]
-fn nobody_there_and_nobody_listening_are_told_apart() {
-    let mut world = puppets(0, 3, &[], 1);
-    pull(&mut world, 1, |puppet| puppet.act(Action::Unlisten));
+fn refused_connection_differs_from_timeout() {
+    let mut world = fake_nodes(0, 3, &[], 1);
+    with_node(&mut world, 1, |node| node.act(Action::Unlisten));
     world.run_until(SECOND, |_| false).unwrap();
     let start = world.now();
     dial(&mut world, 0, 1);
-    wait(&mut world, |world| puppet(world, 0).has_seen(Seen::ConnectFailed(1)));
+    wait(&mut world, |world| node(world, 0).has_seen(Seen::ConnectFailed(1)));
     assert!(world.now().since(start) < SECOND, "refused at once");
     world.crash(HostId(2));
     let (start, to) = (world.now(), endpoint(2));
-    pull(&mut world, 0, |puppet| puppet.act(Action::Connect { attempt: 2, to }));
-    wait(&mut world, |world| puppet(world, 0).has_seen(Seen::ConnectFailed(2)));
-    assert!(world.now().since(start) > SECOND, "only time tells");
+    with_node(&mut world, 0, |node| node.act(Action::Connect { attempt: 2, to }));
+    wait(&mut world, |world| node(world, 0).has_seen(Seen::ConnectFailed(2)));
+    assert!(world.now().since(start) > SECOND, "fails only by timeout");
 }
 
 #[test]
 fn a_half_open_peer_is_found_by_sending() {
-    let mut world = puppets(0, 2, &[Fault::NetHalfOpen], 1000);
+    let mut world = fake_nodes(0, 2, &[Fault::NetHalfOpen], 1000);
     let (here, _) = connect(&mut world, 0, 1);
     world.crash(HostId(1));
     world.boot(HostId(1));
     world.run_until(10 * MINUTE, |_| false).unwrap();
-    assert!(!closed(&world, 0, here), "nobody has told it");
-    pull(&mut world, 0, |puppet| puppet.say(here, b"anybody there?"));
+    assert!(!closed(&world, 0, here), "the peer's crash is not signalled");
+    with_node(&mut world, 0, |node| node.say(here, b"are you there?"));
     wait(&mut world, |world| closed(world, 0, here));
-    assert!(puppet(&world, 1).seen.is_empty(), "the new life never had that stream");
+    assert!(node(&world, 1).seen.is_empty(), "the new boot never had that stream");
 }
 
 #[test]
 fn a_one_way_cut_lets_the_other_way_through() {
-    let mut world = puppets(0, 2, &[], 1);
+    let mut world = fake_nodes(0, 2, &[], 1);
     let (here, there) = connect(&mut world, 0, 1);
     world.block(HostId(0), HostId(1), 8 * SECOND);
     let start = world.now();
-    pull(&mut world, 0, |puppet| puppet.say(here, b"ping"));
-    pull(&mut world, 1, |puppet| puppet.say(there, b"pong"));
-    wait(&mut world, |world| puppet(world, 0).heard(here) == b"pong");
+    with_node(&mut world, 0, |node| node.say(here, b"ping"));
+    with_node(&mut world, 1, |node| node.say(there, b"pong"));
+    wait(&mut world, |world| node(world, 0).heard(here) == b"pong");
     assert!(world.now().since(start) < SECOND);
-    wait(&mut world, |world| puppet(world, 1).heard(there) == b"ping");
+    wait(&mut world, |world| node(world, 1).heard(there) == b"ping");
     assert!(world.now().since(start) >= 8 * SECOND);
 }
 
 #[test]
-fn a_long_cut_is_given_up_by_who_has_something_to_say() {
-    let mut given_up = 0;
+fn sender_times_out_in_long_partition() {
+    let mut timed_out = 0;
     for seed in 0..10 {
-        let mut world = puppets(seed, 2, &[], 1);
+        let mut world = fake_nodes(seed, 2, &[], 1);
         let (here, there) = connect(&mut world, 0, 1);
         world.block(HostId(0), HostId(1), 10 * MINUTE);
-        pull(&mut world, 0, |puppet| puppet.say(here, b"ping"));
+        with_node(&mut world, 0, |node| node.say(here, b"ping"));
         world.run_until(9 * MINUTE, |_| false).unwrap();
-        given_up += u32::from(closed(&world, 0, here));
+        timed_out += u32::from(closed(&world, 0, here));
         assert!(!closed(&world, 1, there), "that can't have come through");
     }
-    assert!(given_up > 5);
+    assert!(timed_out > 5);
 }
 
 #[test]
 fn a_stream_ends_once_and_ids_are_never_used_again() {
     for seed in 0..60 {
         let faults = [UNRELIABLE, &[Fault::NetReset, Fault::NetGhost, Fault::NetRefuse]].concat();
-        let mut world = puppets(seed, 2, &faults, 20);
+        let mut world = fake_nodes(seed, 2, &faults, 20);
         for _ in 0..20 {
             dial(&mut world, 0, 1);
             world.run(2 * SECOND).unwrap();
@@ -191,7 +191,7 @@ fn a_stream_ends_once_and_ids_are_never_used_again() {
         let mut begun = std::collections::BTreeSet::<StreamId>::new();
         for host in 0..2 {
             let mut open = std::collections::BTreeSet::new();
-            for (_, seen) in &puppet(&world, host).seen {
+            for (_, seen) in &node(&world, host).seen {
                 match seen {
                     Seen::Accepted(stream) | Seen::Connected(_, stream) => {
                         assert!(begun.insert(*stream) && open.insert(*stream));

@@ -1,7 +1,7 @@
-//! Machines: lives, pauses, clocks, memory.
+//! Tests of simulated hosts: reboots, pauses, clocks and memory.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use crate::puppets::{finish, pull, puppet, puppets, wait};
+use crate::fake_nodes::{fake_nodes, finish, node, wait, with_node};
 use outrider_hal::BlockNo;
 use outrider_tests::sim::fake_node::Seen;
 use outrider_tests::sim::faults::Fault;
@@ -9,15 +9,15 @@ use outrider_tests::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_tests::sim::trace::HostId;
 
 #[test]
-fn each_life_starts_from_nothing_in_the_same_memory() {
+fn each_boot_starts_fresh_in_same_memory() {
     let late = [Fault::DiskLateWrite, Fault::NetHalfOpen, Fault::DiskTorn];
-    let mut world = puppets(0, 2, &late, 1);
+    let mut world = fake_nodes(0, 2, &late, 1);
     for life in 1..500 {
         assert_eq!(world.boots(HostId(0)), life);
-        assert!(puppet(&world, 0).seen.is_empty());
-        pull(&mut world, 0, |puppet| (0..32).for_each(|tag| puppet.write(tag, tag, 7)));
-        pull(&mut world, 0, |puppet| puppet.flush(99));
-        // Some requests are at the disk, some finished and not yet heard of, some held back.
+        assert!(node(&world, 0).seen.is_empty());
+        with_node(&mut world, 0, |node| (0..32).for_each(|tag| node.write(tag, tag, 7)));
+        with_node(&mut world, 0, |node| node.flush(99));
+        // Some requests are in flight, some have undelivered completions, and some are queued.
         world.run_until(MILLI / 2, |_| false).unwrap();
         world.crash(HostId(0));
         assert!(world.guest::<outrider_tests::sim::fake_node::Puppet>(HostId(0)).is_none());
@@ -26,23 +26,23 @@ fn each_life_starts_from_nothing_in_the_same_memory() {
 }
 
 #[test]
-fn a_paused_node_is_told_nothing_and_hears_it_all_afterwards() {
-    let mut world = puppets(0, 1, &[], 1);
-    pull(&mut world, 0, |puppet| puppet.write(1, 3, 1));
+fn paused_node_gets_events_after_resume() {
+    let mut world = fake_nodes(0, 1, &[], 1);
+    with_node(&mut world, 0, |node| node.write(1, 3, 1));
     wait(&mut world, |world| world.disk().in_flight() == 1);
     world.pause(HostId(0), MINUTE);
     let before = world.clock(HostId(0));
     world.run_until(MINUTE - SECOND, |_| false).unwrap();
-    assert!(puppet(&world, 0).seen.is_empty());
+    assert!(node(&world, 0).seen.is_empty());
     assert_eq!(world.disk().content(BlockNo(3)).0[0], 1, "the disk has gone on");
     assert!(finish(&mut world, 0, 1));
-    let (heard_at, _) = puppet(&world, 0).seen[0];
-    assert!(heard_at.since(before) >= MINUTE, "its clock has gone on");
+    let (delivered_at, _) = node(&world, 0).seen[0];
+    assert!(delivered_at.since(before) >= MINUTE, "its clock has gone on");
 }
 
 #[test]
-fn a_clock_may_stand_still_while_its_node_does() {
-    let mut world = puppets(0, 1, &[Fault::NodeClockFrozen], 1000);
+fn clock_may_freeze_during_pause() {
+    let mut world = fake_nodes(0, 1, &[Fault::NodeClockFrozen], 1000);
     let before = world.clock(HostId(0));
     world.pause(HostId(0), MINUTE);
     world.run_until(MINUTE, |_| false).unwrap();
@@ -52,15 +52,15 @@ fn a_clock_may_stand_still_while_its_node_does() {
 }
 
 #[test]
-fn what_was_decided_before_a_pause_is_done_after_it() {
+fn action_decided_before_pause_runs_after_it() {
     let mut caught = 0;
     for seed in 0..60 {
         // Half of all actions meet a pause.
-        let mut world = puppets(seed, 1, &[Fault::NodePauseAtEffect], 1000);
+        let mut world = fake_nodes(seed, 1, &[Fault::NodePauseAtEffect], 1000);
         if !world.is_running(HostId(0)) {
             continue;
         }
-        pull(&mut world, 0, |puppet| puppet.write(1, 3, 1));
+        with_node(&mut world, 0, |node| node.write(1, 3, 1));
         world.run_until(MILLI / 10, |_| false).unwrap();
         if world.is_running(HostId(0)) {
             continue;
@@ -70,8 +70,8 @@ fn what_was_decided_before_a_pause_is_done_after_it() {
         assert_eq!(world.disk().content(BlockNo(3)).0[0], 0);
         let paused_at = world.clock(HostId(0));
         assert!(finish(&mut world, 0, 1));
-        let (heard_at, _) = puppet(&world, 0).seen[0];
-        assert!(heard_at > paused_at);
+        let (delivered_at, _) = node(&world, 0).seen[0];
+        assert!(delivered_at > paused_at);
     }
     assert!(caught > 10, "{caught}");
 }
@@ -80,11 +80,11 @@ fn what_was_decided_before_a_pause_is_done_after_it() {
 fn a_crash_may_come_between_any_two_actions() {
     let mut written = std::collections::BTreeSet::new();
     for seed in 0..300 {
-        let mut world = puppets(seed, 1, &[Fault::NodeCrashAtEffect], 1000);
+        let mut world = fake_nodes(seed, 1, &[Fault::NodeCrashAtEffect], 1000);
         if !world.is_running(HostId(0)) {
             continue;
         }
-        pull(&mut world, 0, |puppet| (0..4).for_each(|tag| puppet.write(tag, tag, 1)));
+        with_node(&mut world, 0, |node| (0..4).for_each(|tag| node.write(tag, tag, 1)));
         world.run_until(MILLI / 10, |_| false).unwrap();
         let boots = world.boots(HostId(0));
         if boots > 1 || !world.is_running(HostId(0)) {
@@ -99,12 +99,12 @@ fn a_crash_may_come_between_any_two_actions() {
 #[test]
 fn timers_go_off_on_the_clock_of_the_node() {
     for seed in 0..30 {
-        let mut world = puppets(seed, 1, &[Fault::NodeClockDrift], 1000);
+        let mut world = fake_nodes(seed, 1, &[Fault::NodeClockDrift], 1000);
         let start = world.now();
         let deadline = world.clock(HostId(0)).plus(1000 * SECOND);
-        pull(&mut world, 0, |puppet| puppet.set_timer(deadline));
-        wait(&mut world, |world| puppet(world, 0).has_seen(Seen::Timer));
-        let (at, _) = puppet(&world, 0).seen[0];
+        with_node(&mut world, 0, |node| node.set_timer(deadline));
+        wait(&mut world, |world| node(world, 0).has_seen(Seen::Timer));
+        let (at, _) = node(&world, 0).seen[0];
         assert!(at >= deadline && at.since(deadline) < MILLI);
         let took = world.now().since(start);
         assert!(
@@ -116,12 +116,12 @@ fn timers_go_off_on_the_clock_of_the_node() {
 
 #[test]
 fn a_clock_jump_makes_a_timer_due() {
-    let mut world = puppets(3, 1, &[Fault::NodeClockJump], 1000);
+    let mut world = fake_nodes(3, 1, &[Fault::NodeClockJump], 1000);
     let deadline = world.clock(HostId(0)).plus(10 * MINUTE);
-    pull(&mut world, 0, |puppet| puppet.set_timer(deadline));
+    with_node(&mut world, 0, |node| node.set_timer(deadline));
     let start = world.now();
     world.run(5 * MINUTE).unwrap();
-    assert!(puppet(&world, 0).has_seen(Seen::Timer));
+    assert!(node(&world, 0).has_seen(Seen::Timer));
     assert!(world.now().since(start) <= 5 * MINUTE);
     assert!(world.coverage().count(Fault::NodeClockJump) > 0);
 }

@@ -1,5 +1,5 @@
-//! What `check` finds: for each of its findings a volume that has just that, and none on a volume
-//! that is whole.
+//! The findings of `check`: for each one a volume with exactly that defect, and none on a
+//! consistent volume.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::check::{ATTEMPTS, Holder, Id};
@@ -23,9 +23,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// What is made wrong.
+/// A function that injects a defect.
 enum Plant {
-    /// Items, or what clients have.
+    /// Changes items or client records.
     Draft(fn(&mut Draft)),
     /// Records, the root, or blocks of runs.
     Layout(fn(&mut Layout)),
@@ -33,7 +33,7 @@ enum Plant {
     Image(fn(&mut Image)),
 }
 
-/// What is found, and what else must be found along with it.
+/// The expected finding, and the findings that it implies.
 struct Case {
     id: Id,
     implied: &'static [Id],
@@ -130,7 +130,7 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// What is wrong with single blocks.
+/// Defects of single blocks.
 fn blocks() -> Vec<Case> {
     vec![
         image(Id::Super, &[], |image| flip(image, SUPER_BLKNO, 100)),
@@ -172,7 +172,7 @@ fn last_of_run(image: &Image, magic: [u8; 4]) -> BlockNo {
     BlockNo((512..700).rev().find(is_so).unwrap())
 }
 
-/// What is wrong with records of trees, and with the root.
+/// Defects of tree records and of the root.
 fn trees() -> Vec<Case> {
     vec![
         layout(Id::Record, &[], |layout| layout.put(Tree::Loans, &[0; 11], &[])),
@@ -266,7 +266,7 @@ fn trees() -> Vec<Case> {
     ]
 }
 
-/// What is wrong with names.
+/// Defects of directory entries.
 fn entries() -> Vec<Case> {
     vec![
         draft(Id::DirentTwin, &[], |draft| {
@@ -309,7 +309,7 @@ fn entries() -> Vec<Case> {
         }),
         draft(Id::Parent, &[], |draft| draft.name(2, "again", 6)),
         draft(Id::Parent, &[], |draft| {
-            // A directory that nobody names.
+            // A directory without an entry.
             draft.inode(12, FileKind::Directory);
         }),
         draft(Id::LinkCount, &[], |draft| draft.change(3, |inode| inode.nlink = 7)),
@@ -327,7 +327,7 @@ fn entries() -> Vec<Case> {
     ]
 }
 
-/// What is wrong with inodes and what belongs to them.
+/// Defects of inodes and their items.
 fn inodes() -> Vec<Case> {
     vec![
         draft(Id::InodeNone, &[Id::MetaIndex], |draft| remove(draft, Key::inode(Ino(5)))),
@@ -399,7 +399,7 @@ fn found(report: &Report) -> BTreeSet<&'static str> {
 }
 
 #[test]
-fn a_volume_that_is_whole_is_clean() {
+fn consistent_volume_has_no_findings() {
     let layout = Draft::whole().lay_out();
     let mut checks = Checks::new(&layout.volume);
     let report = checks.check(&layout.image());
@@ -414,7 +414,7 @@ fn a_volume_that_is_whole_is_clean() {
 }
 
 #[test]
-fn each_finding_is_found_where_it_was_planted_and_nothing_else() {
+fn each_defect_gives_exactly_its_findings() {
     let mut checks = Checks::new(&Draft::whole().volume);
     let mut wrong = Vec::new();
     for (at, case) in cases().iter().enumerate() {
@@ -428,7 +428,7 @@ fn each_finding_is_found_where_it_was_planted_and_nothing_else() {
 }
 
 #[test]
-fn no_finding_is_without_a_case() {
+fn every_finding_has_a_case() {
     let planted: BTreeSet<Id> = cases().iter().map(|case| case.id).collect();
     assert_eq!(names(planted), names(Id::ALL.iter().copied()));
     assert_eq!(names(Id::ALL.iter().copied()).len(), Id::ALL.len(), "names are all different");
@@ -467,7 +467,7 @@ fn findings_have_the_address_and_the_key() {
 }
 
 #[test]
-fn what_is_unreadable_hides_only_what_depends_on_it() {
+fn corrupt_block_hides_only_dependent_findings() {
     let mut checks = Checks::new(&Draft::whole().volume);
     let mut draft = Draft::whole();
     draft.change(3, |inode| inode.nlink = 7);
@@ -480,14 +480,14 @@ fn what_is_unreadable_hides_only_what_depends_on_it() {
 }
 
 #[test]
-fn a_volume_that_changes_meanwhile_is_checked_again_or_said_to_be_busy() {
+fn changing_volume_is_rechecked_or_reported_busy() {
     let layout = Draft::whole().lay_out();
     let mut checks = Checks::new(&layout.volume);
     let whole = layout.image();
-    let mut damaged = whole.clone();
-    flip(&mut damaged, BlockNo(512), 60);
+    let mut corrupt = whole.clone();
+    flip(&mut corrupt, BlockNo(512), 60);
     for changes in [1, ATTEMPTS - 1, ATTEMPTS] {
-        // The first so many attempts meet a block that is used again, and find a newer root.
+        // The first `changes` attempts read a reused block, and find a newer root.
         let (mut ring, mut reads) = (0, 0);
         let report = checks.check_with(|blkno| {
             ring += u32::from(blkno == ROOT_BLKNO);
@@ -497,7 +497,7 @@ fn a_volume_that_changes_meanwhile_is_checked_again_or_said_to_be_busy() {
             if blkno == root_at() {
                 return newer(&layout, u64::from(ring));
             }
-            let image = if attempt <= changes { &damaged } else { &whole };
+            let image = if attempt <= changes { &corrupt } else { &whole };
             image.block(blkno.0).clone()
         });
         assert_eq!(report.is_busy, changes == ATTEMPTS, "{changes}");
@@ -507,8 +507,8 @@ fn a_volume_that_changes_meanwhile_is_checked_again_or_said_to_be_busy() {
         }
         assert!(reads >= ATTEMPTS.min(changes + 1));
     }
-    // If nothing is newer, it is damage.
-    let report = checks.check(&damaged);
+    // Without a newer root, it is corruption.
+    let report = checks.check(&corrupt);
     assert_eq!((found(&report), report.attempts), (names([Id::RunItems]), 1));
 }
 
@@ -525,7 +525,7 @@ fn newer(layout: &Layout, times: u64) -> Rc<Block> {
 fn no_change_of_an_item_or_record_makes_it_panic_or_loop() {
     let mut checks = Checks::new(&Draft::whole().volume);
     let whole = Draft::whole();
-    let mut noticed = 0;
+    let mut detected = 0;
     let mut seed = 5u64;
     let mut random = |end: usize| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -561,8 +561,8 @@ fn no_change_of_an_item_or_record_makes_it_panic_or_loop() {
         }
         let report = checks.check(&layout.image());
         assert!(!report.is_busy);
-        noticed += u32::from(!report.findings.is_empty());
+        detected += u32::from(!report.findings.is_empty());
     }
-    // What is left are times, owners and permissions.
-    assert!(noticed > 250, "{noticed}");
+    // The undetected changes are to times, owners and permissions.
+    assert!(detected > 250, "{detected}");
 }

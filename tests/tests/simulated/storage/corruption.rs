@@ -1,12 +1,11 @@
-//! Damage to every structure of a volume: it is found, with its address and with what is wrong, and
-//! nobody takes it for what was written.
+//! Corruption of every on-disk structure: it is reported with its address and kind, and never
+//! accepted as valid data.
 //!
-//! The volume has all kinds of files and all trees, and is in use when its power fails. Who may
-//! meet the damage is the check of the volume, and the server and the mount that start afterwards.
-//! These two needn't meet it: what they don't read harms nobody, and of the super block and the
-//! quorum blocks there are others to go by. Without the newest root nobody serves, until an
-//! operator says that what it made durable is to be forgotten.
-#![allow(clippy::unwrap_used)] // A test that can't go on has failed.
+//! The volume has all file types and all trees, and loses power while in use. It is then read by
+//! `check`, and by a server and a mount. The last two need not detect the corruption: they may not
+//! read the block, and the super block and quorum blocks are redundant. Without the newest root no
+//! server starts, until an operator discards the lost commits.
+#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use crate::process::{program, until};
 use outrider_core::check::{Finding, Id, Wrong};
@@ -67,18 +66,18 @@ fn populate(mount: &mut Walk<Cluster>, number: usize) {
         Step::Mkdir { path: dir.clone(), mode: 0o700 },
         Step::Setxattr { path: file.clone(), name, value: vec![9; 900], mode: XattrMode::Any },
         Step::Rename { path: other, to: vec!["top", "dir", "x"], mode: RenameMode::Replace },
-        // In use, and without a name when power fails.
+        // An open orphan when the power fails.
         Step::Open { slot: 1, path: vec!["gone"], how: create },
         Step::Write { slot: 1, at: 0, len: 100_000, byte: 5 },
         Step::Unlink { path: vec!["gone"] },
     ];
     for call in calls {
-        // What is there already stays.
+        // Errors for existing files are ignored.
         let _ = mount.run(&User::ROOT, &call);
     }
 }
 
-/// Whether the newest root is the one that the voter of slot 0 says was confirmed last.
+/// Whether the newest root is the last confirmed commit according to quorum slot 0.
 fn is_confirmed(image: &Image, volume: &Super) -> bool {
     let slot = Slot::new(0).unwrap();
     let block = image.block(slot.blkno(QUORUM_BLKNO).0);
@@ -101,7 +100,7 @@ fn sample() -> Sample {
         let cluster = Cluster::new(image, volume, power);
         cluster.mount().unwrap();
         let mut mount = Walk::over(cluster.clone());
-        // The mount that crashed before is evicted meanwhile, and what it was lent quarantined.
+        // Meanwhile the mount that crashed before is evicted, and its loans are quarantined.
         cluster.world().borrow_mut().run_until(Duration::from_secs(8), |_| false).unwrap();
         for number in 0..4 {
             populate(&mut mount, number + usize::from(power));
@@ -123,8 +122,8 @@ fn sample() -> Sample {
     Sample { image, volume, places, tree }
 }
 
-/// Stops the voter of slot 0, and has it say that this commit was confirmed.
-fn say_confirmed(image: &mut Image, volume: &Super, confirmed: Option<(Term, CommitNo)>) {
+/// Marks quorum slot 0 as stopped, with this confirmed commit or none.
+fn set_confirmed(image: &mut Image, volume: &Super, confirmed: Option<(Term, CommitNo)>) {
     let (slot, key) = (Slot::new(0).unwrap(), volume.volume());
     let blkno = slot.blkno(QUORUM_BLKNO);
     let said = parse(image.block(blkno.0), &key, QUORUM_BLKNO, slot);
@@ -142,7 +141,7 @@ fn say_confirmed(image: &mut Image, volume: &Super, confirmed: Option<(Term, Com
     image.write(blkno.0, Rc::new(block));
 }
 
-/// Why the server of a cluster on this image takes no part, if it doesn't within a minute.
+/// Why a server on this image refuses to run, if it does so within a minute.
 fn refusal(image: &Image, volume: &Super) -> Option<Refusal> {
     let cluster = Cluster::new(image.clone(), *volume, 9);
     let mut refusal = None;
@@ -171,7 +170,7 @@ impl Sample {
         all.into_values().collect()
     }
 
-    fn damaged(&self, place: &Place, change: impl FnOnce(&mut Block)) -> Image {
+    fn corrupted(&self, place: &Place, change: impl FnOnce(&mut Block)) -> Image {
         let mut image = self.image.clone();
         let mut block = Block(image.block(place.blkno.0).0);
         change(&mut block);
@@ -179,7 +178,7 @@ impl Sample {
         image
     }
 
-    /// The check says this of the block, and nothing that isn't so.
+    /// Whether `check` reports this corruption for the block.
     fn is_found(&self, image: &Image, place: &Place, what: Option<Corruption>) -> bool {
         let says = |finding: &Finding| {
             let Wrong::Corrupt(wrong) = finding.wrong else { return false };
@@ -189,8 +188,8 @@ impl Sample {
         check(image, &self.volume).iter().any(says)
     }
 
-    /// Whether a server and a mount that start here notice something; otherwise they must see the
-    /// files as they are, and nobody starts without the newest root.
+    /// Whether a server and a mount fail on this image. Otherwise they must see the original files,
+    /// and the corrupt block must not be the newest root.
     fn is_refused(&self, image: Image, place: &Place, context: &str) -> bool {
         match files(image, &self.volume, 9) {
             Ok(found) => {
@@ -206,20 +205,20 @@ impl Sample {
     }
 }
 
-/// What became of damage, by part.
+/// Outcomes of the corruptions, by part.
 #[derive(Default)]
-struct Told(BTreeMap<Part, [u64; 4]>);
+struct Outcomes(BTreeMap<Part, [u64; 4]>);
 
-impl Told {
+impl Outcomes {
     fn add(&mut self, part: Part, counts: [u64; 4]) {
-        let told = self.0.entry(part).or_default();
-        told.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        let outcomes = self.0.entry(part).or_default();
+        outcomes.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
     }
 
     fn print(&self, what: &str) {
         let sum = |at: usize| self.0.values().map(|counts| counts[at]).sum::<u64>();
         println!("counted: {what}: {}, found by the check {}", sum(0), sum(1));
-        println!("{what}: damages, found by the check, starts refused, starts unharmed");
+        println!("{what}: corruptions, found by the check, starts refused, starts unharmed");
         for (part, counts) in &self.0 {
             println!("  {:<10} {counts:?}", format!("{part:?}"));
         }
@@ -238,7 +237,7 @@ fn all_trees_and_all_kinds_of_blocks_are_there() {
 }
 
 #[test]
-fn every_flipped_byte_of_every_kind_of_block_is_found_at_the_gate() {
+fn every_flipped_byte_fails_block_verification() {
     let sample = sample();
     let mut flips = 0;
     for place in sample.one_of_each() {
@@ -249,9 +248,9 @@ fn every_flipped_byte_of_every_kind_of_block_is_found_at_the_gate() {
         let volume = part.volume(&sample.volume);
         assert_eq!(open(block, &volume, &promise), Ok(()), "{place:?}");
         for byte in 0..BLOCK_BYTES {
-            let mut damaged = Block(block.0);
-            damaged.0[byte] ^= 1 << (byte % 8);
-            let found = open(&damaged, &volume, &promise);
+            let mut corrupted = Block(block.0);
+            corrupted.0[byte] ^= 1 << (byte % 8);
+            let found = open(&corrupted, &volume, &promise);
             assert_eq!(found, Err(Corruption::Checksum), "byte {byte} of {place:?}");
             flips += 1;
         }
@@ -260,46 +259,46 @@ fn every_flipped_byte_of_every_kind_of_block_is_found_at_the_gate() {
 }
 
 #[test]
-fn flipped_bytes_are_found_by_whoever_reads_them() {
+fn flipped_bytes_are_detected_by_readers() {
     let sample = sample();
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     for place in sample.one_of_each() {
         let near = (0..64).chain((64..BLOCK_BYTES).step_by(199));
         for byte in near.chain([BLOCK_BYTES - 1]) {
-            let image = sample.damaged(&place, |block| block.0[byte] ^= 1 << (byte % 8));
+            let image = sample.corrupted(&place, |block| block.0[byte] ^= 1 << (byte % 8));
             let context = format!("byte {byte} of {place:?}");
             assert!(sample.is_found(&image, &place, Some(Corruption::Checksum)), "{context}");
-            told.add(place.part, [1, 1, 0, 0]);
+            outcomes.add(place.part, [1, 1, 0, 0]);
             if [0, 20, 50, 4095].contains(&byte) {
                 let refused = sample.is_refused(image, &place, &context);
-                told.add(place.part, [0, 0, refused.into(), (!refused).into()]);
+                outcomes.add(place.part, [0, 0, refused.into(), (!refused).into()]);
             }
         }
     }
-    told.print("flipped bytes");
-    let refused = |part| told.0.get(&part).is_some_and(|counts| counts[2] > 0);
-    // A server can't do without its trees, a mount not without items.
+    outcomes.print("flipped bytes");
+    let refused = |part| outcomes.0.get(&part).is_some_and(|counts| counts[2] > 0);
+    // A server needs its trees, and a mount needs items.
     for part in [Part::Node(1), Part::Node(3), Part::Node(4), Part::Items] {
         assert!(refused(part), "{part:?} is not read");
     }
 }
 
 #[test]
-fn blocks_that_are_not_what_was_meant_are_found() {
+fn misdirected_stale_and_foreign_blocks_are_detected() {
     let sample = sample();
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     let mut found = |place: &Place, image: Image, what: Option<Corruption>, context: &str| {
         let context = format!("{context}: {place:?}");
         assert!(sample.is_found(&image, place, what), "{context}: {what:?}");
         let refused = sample.is_refused(image, place, &context);
-        told.add(place.part, [1, 1, refused.into(), (!refused).into()]);
+        outcomes.add(place.part, [1, 1, refused.into(), (!refused).into()]);
     };
     for place in sample.one_of_each() {
         let (part, blkno) = (place.part, place.blkno);
         let volume = part.volume(&sample.volume);
         let seq = header(sample.image.block(blkno.0)).seq.get();
         let sealed = |magic: Magic, blkno, seq| {
-            sample.damaged(&place, |block| seal(block, &volume, magic, blkno, seq))
+            sample.corrupted(&place, |block| seal(block, &volume, magic, blkno, seq))
         };
         let other = if part.magic() == Magic::Btree { Magic::Root } else { Magic::Btree };
         found(&place, sealed(other, blkno, seq), Some(Corruption::Kind), "another kind");
@@ -313,12 +312,12 @@ fn blocks_that_are_not_what_was_meant_are_found() {
             let mut volume = volume;
             volume.fsid ^= 1;
             let foreign =
-                sample.damaged(&place, |block| seal(block, &volume, part.magic(), blkno, seq));
+                sample.corrupted(&place, |block| seal(block, &volume, part.magic(), blkno, seq));
             found(&place, foreign, Some(Corruption::Volume), "another volume");
         }
         // A root that is all zero has never been written.
         if !matches!(part, Part::Root | Part::OldRoot) {
-            found(&place, sample.damaged(&place, |block| block.0.fill(0)), None, "zeros");
+            found(&place, sample.corrupted(&place, |block| block.0.fill(0)), None, "zeros");
         }
         // The same kind of block from elsewhere. Without two roots there is an older one.
         let is_twin = |twin: &&Place| twin.blkno != blkno && twin.part.magic() == part.magic();
@@ -332,11 +331,11 @@ fn blocks_that_are_not_what_was_meant_are_found() {
             found(&place, image, Some(Corruption::Misdirected), "two blocks changed places");
         }
     }
-    told.print("other blocks");
+    outcomes.print("other blocks");
 }
 
 #[test]
-fn a_device_that_is_cut_short_is_refused() {
+fn truncated_device_is_refused() {
     let sample = sample();
     let block = sample.image.block(SUPER_BLKNO.0);
     let blocks = sample.volume.blocks();
@@ -346,12 +345,12 @@ fn a_device_that_is_cut_short_is_refused() {
     }
 }
 
-/// Meaningful bytes are changed and the checksum made right: what a hostile writer, or a bug, would
-/// leave. Anything may be found, or nothing; nobody panics, and nothing goes on for ever.
+/// Changes meaningful bytes and fixes the checksum, as a hostile writer or a bug would. Any finding
+/// is acceptable, but nothing may panic or hang.
 #[test]
-fn nothing_that_is_well_sealed_makes_anybody_panic_or_hang() {
+fn forged_blocks_cause_no_panic_or_hang() {
     let sample = sample();
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     for place in sample.one_of_each() {
         let block = sample.image.block(place.blkno.0).clone();
         let means = |byte: &usize| *byte < 128 || block.0[*byte] != 0;
@@ -362,20 +361,20 @@ fn nothing_that_is_well_sealed_makes_anybody_panic_or_hang() {
             place.forge(&mut image, &sample.volume, |block| forge(block, byte, turn));
             let context = format!("byte {byte} of {place:?}, change {turn}");
             let found = survives(&context, || look(&image, &sample.volume, turn.is_multiple_of(8)));
-            told.add(place.part, found);
+            outcomes.add(place.part, found);
         }
     }
-    told.print("forged blocks");
+    outcomes.print("forged blocks");
 }
 
-/// Who prints a damaged volume is shown what can be read, or told why it can't.
+/// `print` shows what is readable of a corrupt volume, or reports an error.
 #[test]
-fn a_damaged_volume_can_be_printed() {
-    // Of each kind of block. A process is started for each of them and each section.
+fn corrupt_volume_can_be_printed() {
+    // For each kind of block. Each change and section starts a process.
     const CHANGES: usize = 3;
     let mut sample = sample();
-    // Nobody is looked for who would keep what is read as it is.
-    say_confirmed(&mut sample.image, &sample.volume, None);
+    // With the slot stopped, `print` does not look for a server to pin the root.
+    set_confirmed(&mut sample.image, &sample.volume, None);
     let (dir, path) = (tempfile::tempdir().unwrap(), "volume");
     let file = File::create(dir.path().join(path)).unwrap();
     file.set_len(sample.volume.blocks() * BLOCK_BYTES as u64).unwrap();
@@ -392,7 +391,7 @@ fn a_damaged_volume_can_be_printed() {
         ended.success()
     };
     let sections: [&[&str]; 3] = [&[], &["manifest"], &["items"]];
-    assert!(sections.iter().all(|section| print(section, "nothing is damaged")));
+    assert!(sections.iter().all(|section| print(section, "nothing is corrupted")));
     let mut shown = [0, 0];
     for place in sample.one_of_each() {
         let block = sample.image.block(place.blkno.0);
@@ -410,7 +409,7 @@ fn a_damaged_volume_can_be_printed() {
         write(&sample.image, place.blkno.0);
     }
     println!(
-        "damaged volumes printed: {} in part or not at all, {} as a whole",
+        "corrupted volumes printed: {} in part or not at all, {} as a whole",
         shown[0], shown[1]
     );
 }
@@ -432,12 +431,12 @@ fn a_root_may_be_wrong_about_its_numbers_of_runs() {
     }
 }
 
-/// A count that can't be stops whoever goes by it, before it is written again.
+/// An impossible count stops the server before it is written again.
 #[test]
-fn a_root_that_is_wrong_about_its_free_blocks_makes_nobody_panic() {
+fn wrong_free_block_count_causes_no_panic() {
     let sample = sample();
     let root = sample.places.iter().find(|place| place.part == Part::Root).unwrap();
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     for claimed in [0, 1, 63, 255, 1000, sample.volume.blocks() - 1, sample.volume.blocks()] {
         let mut image = sample.image.clone();
         root.forge(&mut image, &sample.volume, |block| {
@@ -446,54 +445,54 @@ fn a_root_that_is_wrong_about_its_free_blocks_makes_nobody_panic() {
         let context = format!("{claimed} free blocks");
         let seen = survives(&context, || look(&image, &sample.volume, true));
         assert_eq!(seen[1], 1, "{context}: the check finds it");
-        told.add(root.part, seen);
+        outcomes.add(root.part, seen);
     }
-    told.print("wrong counts of free blocks");
+    outcomes.print("wrong counts of free blocks");
 }
 
 fn is_stale(finding: &Finding) -> bool {
     (finding.id, finding.wrong) == (Id::Root, Wrong::Corrupt(Corruption::Stale))
 }
 
-/// The newest root is lost: the check and the server say so, and the server goes on from the one
-/// before it once what was confirmed is forgotten.
+/// `check` and the server report a lost newest root. The server continues from the previous root
+/// once the confirmed commit is forgotten.
 #[test]
-fn without_its_newest_root_a_volume_is_served_only_if_that_is_forgotten() {
+fn lost_root_blocks_service_until_commits_are_forgotten() {
     let sample = sample();
     let root = sample.places.iter().find(|place| place.part == Part::Root).unwrap();
     let confirmed = rank(&sample.image, root);
-    let mut lost = sample.damaged(root, |block| *block = Block::ZERO);
+    let mut lost = sample.corrupted(root, |block| *block = Block::ZERO);
     let newest = match refusal(&lost, &sample.volume) {
         Some(Refusal::RootLost { confirmed: said, newest }) if said == confirmed => newest,
         other => panic!("{confirmed:?} is confirmed: {other:?}"),
     };
     assert!(newest < confirmed, "{newest:?} {confirmed:?}");
     assert!(check(&lost, &sample.volume).iter().any(is_stale));
-    say_confirmed(&mut lost, &sample.volume, None);
+    set_confirmed(&mut lost, &sample.volume, None);
     assert!(!check(&lost, &sample.volume).iter().any(is_stale));
     let found = files(lost, &sample.volume, 9).unwrap();
     assert!(found.len() > 6, "{found:?}");
 }
 
-/// Whatever a forged block says was confirmed, nobody panics, and forgetting it ends it.
+/// No forged confirmation causes a panic, and forgetting it makes the volume usable.
 #[test]
-fn a_forged_confirmation_stops_everybody_until_it_is_forgotten() {
+fn forged_confirmation_blocks_service_until_forgotten() {
     let sample = sample();
     let newest = sample.places.iter().find(|place| place.part == Part::Root).unwrap();
     let block = sample.image.block(newest.blkno.0);
     let term: Term = RootBlock::ref_from_bytes(&block.0).unwrap().term.into();
     let later = Term::new(term.round() + 1, 3);
-    // A number that can't be, and one that has been, of a later term.
+    // An impossible commit number, and an old number in a later term.
     for forged in [(term, CommitNo(u64::MAX)), (later, CommitNo(1))] {
         let mut image = sample.image.clone();
-        say_confirmed(&mut image, &sample.volume, Some(forged));
+        set_confirmed(&mut image, &sample.volume, Some(forged));
         let refused = refusal(&image, &sample.volume);
         assert!(
             matches!(refused, Some(Refusal::RootLost { confirmed, .. }) if confirmed == forged),
             "{refused:?}"
         );
         assert!(check(&image, &sample.volume).iter().any(is_stale));
-        say_confirmed(&mut image, &sample.volume, None);
+        set_confirmed(&mut image, &sample.volume, None);
         assert_eq!(files(image, &sample.volume, 9).as_ref(), Ok(&sample.tree));
     }
 }
@@ -509,7 +508,7 @@ fn forge(block: &mut Block, byte: usize, turn: usize) {
     }
 }
 
-/// Has whoever may read an image do so; says what they say.
+/// Runs `check` on an image and, if `start`, a server and a mount. Returns the outcome counts.
 fn look(image: &Image, volume: &Super, start: bool) -> [u64; 4] {
     let read = Unverified::new(image.block(SUPER_BLKNO.0)).verify(SUPER_BLKNO, volume.blocks());
     let volume = read.as_ref().unwrap_or(volume);
@@ -531,15 +530,15 @@ fn survives<T>(context: &str, act: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|_| panic!("{context}: a panic"))
 }
 
-/// With `RUSTFLAGS="--cfg outrider_mutants"`: it would be noticed if no checksum were looked at.
+/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
 #[cfg(outrider_mutants)]
 #[test]
-fn a_skipped_checksum_is_noticed() {
+fn skipped_checksum_is_caught() {
     use outrider_core::mutant::{Mutant, activate};
     let sample = sample();
     activate(Some(Mutant::ChecksumSkipped));
     let missed = sample.one_of_each().into_iter().filter(|place| {
-        let image = sample.damaged(place, |block| block.0[0] ^= 1);
+        let image = sample.corrupted(place, |block| block.0[0] ^= 1);
         !sample.is_found(&image, place, Some(Corruption::Checksum))
     });
     let missed: Vec<Part> = missed.map(|place| place.part).collect();

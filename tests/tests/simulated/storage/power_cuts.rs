@@ -1,18 +1,18 @@
-//! A mounted volume after power cuts: whatever was promised to be durable is there, all else is
-//! there wholly or not at all, and the check of the volume is clean.
+//! A volume after power cuts: everything reported durable is present, other operations are atomic,
+//! and `check` is clean.
 
 use outrider_tests::crash::Bounds;
 use outrider_tests::crash::cuts::Cuts;
 use outrider_tests::crash::workload::{Act, all};
 
-/// Of workloads of three operations, every so manieth is tried; `cargo xtask crash` tries all. It
-/// shares no factor with the number of operations, or some would never come last.
+/// The stride through the workloads of three operations; `cargo xtask crash` tries all. It is
+/// coprime to the number of operations, or some would never come last.
 const EVERY: usize = 11;
 /// Power cuts in recoveries tear writes in these two ways.
 const FEW_TEARS: Bounds = Bounds { tears: &[0x01, 0xfe], ..Bounds::USUAL };
 
-/// Says how much was tried, for all to read.
-fn tell(cuts: &Cuts) {
+/// Prints the totals.
+fn print_totals(cuts: &Cuts) {
     let totals = cuts.totals().to_string();
     totals
         .lines()
@@ -21,7 +21,7 @@ fn tell(cuts: &Cuts) {
 }
 
 #[test]
-fn every_power_cut_in_a_workload_leaves_what_was_promised() {
+fn power_cut_in_workload_keeps_durable_data() {
     let mut cuts = Cuts::new().expect("nothing fails");
     let of_three: Vec<Vec<Act>> = all(3).into_iter().step_by(EVERY).collect();
     for last in all(2) {
@@ -30,21 +30,21 @@ fn every_power_cut_in_a_workload_leaves_what_was_promised() {
     for acts in [all(1), all(2), of_three].concat() {
         cuts.of_workload(&acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
-    tell(&cuts);
+    print_totals(&cuts);
     assert!(cuts.totals().cuts.subsets > 10_000);
 }
 
 #[test]
-fn every_power_cut_in_a_recovery_leaves_what_was_promised() {
+fn power_cut_in_recovery_keeps_durable_data() {
     let mut cuts = Cuts::new().expect("nothing fails");
     for acts in all(1) {
         cuts.of_recoveries(&acts, &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
     }
-    tell(&cuts);
+    print_totals(&cuts);
     assert!(cuts.totals().recoveries > 20);
 }
 
-/// Several entries of a journal follow each other before any server hears of them.
+/// Workloads that write several journal entries before any server receives them.
 const LOGGED: [&[Act]; 3] = [
     // So much that the second entry has two runs, and more than one sector.
     &[
@@ -65,31 +65,31 @@ const LOGGED: [&[Act]; 3] = [
 ];
 
 #[test]
-fn every_power_cut_between_entries_and_in_their_replay_leaves_what_was_synced() {
+fn power_cut_in_journal_or_replay_keeps_synced_data() {
     let mut cuts = Cuts::new().expect("nothing fails");
     for acts in LOGGED {
         cuts.of_workload(acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
     cuts.of_recoveries(&[Act::Append, Act::Fsync], &FEW_TEARS)
         .unwrap_or_else(|what| panic!("{what}"));
-    tell(&cuts);
+    print_totals(&cuts);
 }
 
-/// An append is written behind the end of the file, in its last block. A power cut leaves that, and
-/// the file as it was; when it grows, zeros are found there. What a truncation has cut off stays
-/// on the device until then, so that it is still there if a power cut undoes the truncation.
+/// An append writes past EOF in the file's last block. A power cut may leave those bytes with the
+/// old size, and extending the file must then show zeros. Truncated bytes stay on the device until
+/// that time, in case a power cut undoes the truncation.
 #[test]
-fn what_is_behind_the_end_of_a_file_means_nothing() {
+fn bytes_past_eof_are_never_exposed() {
     let mut cuts = Cuts::new().expect("nothing fails");
     for acts in [[Act::Fsync, Act::Append], [Act::Fsync, Act::Truncate]] {
         cuts.of_workload(&acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
 }
 
-/// With `RUSTFLAGS="--cfg outrider_mutants"`: forgotten flushes are noticed.
+/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
 #[cfg(outrider_mutants)]
 #[test]
-fn forgotten_flushes_are_noticed() {
+fn missing_flush_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
     for mutant in [Mutant::RootBeforeFlush, Mutant::TransactionBeforeFlush] {
         let mut cuts = Cuts::new().expect("nothing fails");
@@ -97,13 +97,13 @@ fn forgotten_flushes_are_noticed() {
         let found = all(2).iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
         activate(None);
         println!("{mutant:?} after {} workloads:", cuts.totals().workloads);
-        println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not noticed")));
+        println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
     }
 }
 
 #[cfg(outrider_mutants)]
 #[test]
-fn mistakes_with_entries_are_noticed() {
+fn journal_entry_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
     for mutant in [
         Mutant::EntryBeforeFlush,
@@ -115,6 +115,6 @@ fn mistakes_with_entries_are_noticed() {
         activate(Some(mutant));
         let found = LOGGED.iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
         activate(None);
-        println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not noticed")));
+        println!("{}", found.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
     }
 }

@@ -1,11 +1,11 @@
-//! Disks that clusters under faults have left, read by our own code and by the reader in Python.
+//! Compares the Rust and the Python reader on disks left by clusters under faults.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
 use outrider_tests::scenario::mount;
 
 #[test]
-fn a_reader_of_another_hand_agrees_on_what_clusters_leave() {
+fn independent_reader_agrees_on_simulated_disks() {
     let mut agreed = Agreed::default();
     for seed in 0..6 {
         let mut world = (mount::SCENARIO.world)(seed);

@@ -1,4 +1,4 @@
-//! Whether the items that mounts leave are those of a sound file system.
+//! A consistency check of the items that mounts leave.
 
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping};
@@ -8,7 +8,7 @@ use outrider_tests::model::mount_ops::World;
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::FromBytes;
 
-/// Checks that the items are those of a sound file system; returns how many inodes there are.
+/// Checks that the items form a consistent file system. Returns the number of inodes.
 pub(super) fn audit(world: &World<'_>) -> usize {
     let mut inodes = BTreeMap::new();
     let mut entries = BTreeMap::new();
@@ -120,7 +120,7 @@ fn check_blocks(
         }
         assert_eq!(inodes[ino].online_blocks, online, "{ino}");
         let end = inodes[ino].size.div_ceil(4096);
-        assert!(next <= end || inodes[ino].preallocated, "{ino} has blocks behind its end");
+        assert!(next <= end || inodes[ino].preallocated, "{ino} has blocks past EOF");
     }
     let counted = inodes.iter().filter(|(ino, _)| !extents.contains_key(ino));
     assert!(counted.clone().all(|(_, inode)| inode.online_blocks == 0));
