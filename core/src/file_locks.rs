@@ -31,7 +31,7 @@
 //! * A waiter is served before later waiters that hold no lock. A wait that would close a cycle
 //!   fails as a deadlock.
 //!
-//! `docs/internals/file-locks.md` describes the consequences for programs, and the failure cases.
+//! `docs/internals/cluster/file-locks.md` describes the consequences for programs, and the failure cases.
 
 pub mod client;
 pub mod server;

@@ -13,7 +13,7 @@
 //! * A reader thread blocks only for the next request, unless it has [handed
 //!   off](Replies::step_aside) the reader token. The [`Filesystem`] parks a request that it cannot
 //!   complete at once, and replies later by [`RequestId`], from any thread. A blocked reader could
-//!   be waiting for a request that only it would read (`docs/internals/fuse.md`: threads).
+//!   be waiting for a request that only it would read (`docs/internals/mount/fuse.md`: threads).
 //! * A notification can block in the kernel on requests in flight, so a reader never sends one. The
 //!   caller provides the threads for notifications.
 //! * Interrupts reach the [`Filesystem`]. The kernel keeps even a killed process waiting for its
@@ -72,7 +72,7 @@
 //! | appends | the mount chooses the offset. The kernel still computes the file position, so `lseek(fd, 0, SEEK_CUR)` can return too small a value while another host appends too |
 //! | writes with RWF_APPEND to a file opened without O_APPEND | the kernel chooses the offset, and overwrites what another host has appended meanwhile. Open the file with O_APPEND |
 //! | has an asynchronous write fail | the kernel truncates the file to that size. The mount refuses; see `mount::coherence::failed_writes` |
-//! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/sizes.md` |
+//! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/mount/file-size.md` |
 
 use outrider_core::client::op::{Request, RequestId};
 use outrider_core::file_locks::FileLock;

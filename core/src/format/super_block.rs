@@ -50,7 +50,7 @@ pub const LEASE_MS_MIN: u32 = 100;
 /// A leader that was paused together with its clock may renew a client's lease until it next reads
 /// the claims, as long as that client keeps the connection open. Its successor must not evict the
 /// client before that lease has expired, allowing for clock drift. See inequality I8 in
-/// `docs/internals/proofs-leases.md`.
+/// `docs/internals/proofs/leases.md`.
 #[must_use]
 pub const fn recovery_ms_min(lease_ms: u32) -> u32 {
     lease_ms.saturating_mul(2).saturating_add(9_000)

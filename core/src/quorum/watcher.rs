@@ -185,7 +185,7 @@ impl<'m> Watcher<'m> {
     /// Returns true if a leader of term `since` or later is seen to have shut down with no client
     /// recorded. A client that was admitted in `since` or earlier and sends no new greeting is then
     /// permanently removed from the records, whichever voter leads now or next. See case 40a of
-    /// `docs/internals/proofs-sessions.md`.
+    /// `docs/internals/proofs/sessions.md`.
     #[must_use]
     pub fn is_vacated(&self, since: Term) -> bool {
         let mut records = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());

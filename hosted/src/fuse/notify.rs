@@ -1,5 +1,5 @@
 //! Invalidation of the kernel's caches. A call can block in the kernel on requests in flight;
-//! `docs/internals/fuse.md` lists which.
+//! `docs/internals/mount/fuse.md` lists which.
 
 use super::device::{Device, Mount, Replies};
 use super::wire::{self, OutHeader, notify};

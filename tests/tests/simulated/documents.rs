@@ -9,14 +9,14 @@ use std::path::{Component, Path, PathBuf};
 
 /// The documents that cite tests as evidence. The first two are tables with one claim a row.
 const DOCUMENTS: &[&str] = &[
-    "docs/internals/lineage.md",
-    "docs/internals/traps.md",
-    "docs/internals/proofs.md",
-    "docs/internals/proofs-commits.md",
-    "docs/internals/proofs-leases.md",
-    "docs/internals/proofs-locks.md",
-    "docs/internals/proofs-sessions.md",
-    "docs/internals/proofs-space.md",
+    "docs/internals/testing/scoutfs-behaviours.md",
+    "docs/internals/testing/pitfalls.md",
+    "docs/internals/proofs/README.md",
+    "docs/internals/proofs/commits.md",
+    "docs/internals/proofs/leases.md",
+    "docs/internals/proofs/locks.md",
+    "docs/internals/proofs/sessions.md",
+    "docs/internals/proofs/space.md",
     "docs/backup.md",
     "docs/operating.md",
     "docs/failures.md",
@@ -307,7 +307,7 @@ fn dead_links_are_reported() {
 }
 
 /// The documents that trace requests through the code.
-const ROUTES: [&str; 2] = ["docs/internals/README.md", "docs/internals/fsync.md"];
+const ROUTES: [&str; 2] = ["docs/internals/README.md", "docs/internals/storage/fsync.md"];
 
 /// Counts the functions that a step of such a trace names, and lists those missing from its files.
 fn functions<'a>(step: &'a str, sources: &[Source]) -> (usize, Vec<&'a str>) {

@@ -3,7 +3,7 @@
 //! A kernel checks the inodes that it saw, and then sends only names. On one host the directory's
 //! inode lock keeps that check true. Another host can meanwhile create or replace the entry, or
 //! change the directory's mode. So the core checks again, under the cluster locks under which it
-//! makes the change. `docs/internals/permissions.md` has the table of all requests.
+//! makes the change. `docs/internals/mount/permissions.md` has the table of all requests.
 //!
 //! # Invariants
 //!

@@ -834,7 +834,7 @@ fn refused_then_evicted_client_completes_farewell() {
     assert!(rig.mount.has_parted());
 }
 
-/// Inequality I8 of `docs/internals/proofs-leases.md`. A leader that is unaware of its pause renews
+/// Inequality I8 of `docs/internals/proofs/leases.md`. A leader that is unaware of its pause renews
 /// a client's lease only until it next reads the claims, which it does once per lease, and only
 /// while the client keeps the connection. By then no successor has evicted the client.
 #[test]

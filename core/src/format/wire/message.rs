@@ -1,7 +1,7 @@
 //! Requests and replies: a closed set for each direction.
 //!
 //! The table below declares every kind, and all code that depends on the kind is generated from it.
-//! `docs/internals/wire-messages.md` specifies the payloads, and a test compares it with the table.
+//! `docs/internals/format/wire-messages.md` specifies the payloads, and a test compares it with the table.
 //!
 //! # Exactly-once execution across failovers
 //!
