@@ -17,9 +17,7 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/proofs/locks.md",
     "docs/internals/proofs/sessions.md",
     "docs/internals/proofs/space.md",
-    "docs/backup.md",
-    "docs/operating.md",
-    "docs/failures.md",
+    "docs/internals/evidence.md",
 ];
 
 fn root() -> PathBuf {
