@@ -17,7 +17,7 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/proofs/locks.md",
     "docs/internals/proofs/sessions.md",
     "docs/internals/proofs/space.md",
-    "docs/internals/evidence.md",
+    "docs/internals/testing/evidence.md",
 ];
 
 fn root() -> PathBuf {
