@@ -298,6 +298,8 @@ mutants! {
     ReserveServesGrowth,
     /// A mount makes changes for which it holds no blocks.
     DirtyWithoutBlocks,
+    /// A mount makes changes for whose runs it holds no run ids.
+    DirtyWithoutRunIds,
     /// A loan that finds no space starts no compaction.
     GarbageKept,
     /// Short free extents are not used for runs.

@@ -286,6 +286,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RefusalRemembered => {
             (None, Detector::Core("a_refusal_is_for_those_who_waited_for_it"))
         }
+        Mutant::DirtyWithoutRunIds => (None, Detector::Core("dirty_budget_is_limited_by_run_ids")),
         Mutant::FreeingIgnored => (None, Detector::Test("early_enospc_mutant_is_caught")),
         Mutant::GrowthUsesReserve
         | Mutant::ReserveServesGrowth

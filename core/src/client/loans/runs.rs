@@ -8,6 +8,7 @@ use crate::format::records::Pool;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::wire::message::RUNS_MAX;
 use crate::format::{BlockNo, RunId};
+use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 
 /// Blocks reserved for a run.
@@ -22,17 +23,27 @@ pub(in crate::client) struct Piece {
 }
 
 impl Loans<'_> {
-    /// The part of the dirty budget that one transaction can write with the available run blocks.
+    /// The part of the dirty budget that one transaction can write with the available blocks and ids.
     pub(in crate::client) fn fitting(&mut self) -> DirtyBudget {
-        if self.fitting.1 != self.runs.changes() {
-            self.fitting = (self.find_fitting(), self.runs.changes());
+        let changes = self.runs.changes() + self.ids.changes();
+        if self.fitting.1 != changes {
+            self.fitting = (self.find_fitting(), changes);
         }
         self.fitting.0
     }
 
-    /// Whether one transaction can write `dirty` with the available run blocks.
+    /// Whether one transaction can write `dirty` with the available blocks and ids.
     pub(super) fn holds(&self, dirty: DirtyBudget) -> bool {
-        fits(self.longest(), dirty.share())
+        fits(self.longest(), self.runs_max(), dirty.share())
+    }
+
+    /// The number of runs that the next transaction can have. Each needs a run id, and the loan that
+    /// brings more ids may wait at the server for as long as a compaction takes.
+    fn runs_max(&self) -> usize {
+        match is_active(Mutant::DirtyWithoutRunIds) {
+            true => RUNS_MAX,
+            false => self.ids.count().min(RUNS_MAX as u64) as usize,
+        }
     }
 
     fn find_fitting(&self) -> DirtyBudget {
@@ -40,7 +51,7 @@ impl Loans<'_> {
         // A binary search: `low` parts fit, `high` parts do not.
         let (mut low, mut high, mut parts) = (0, DirtyBudget::PARTS + 1, DirtyBudget::PARTS);
         while low + 1 < high {
-            match fits(longest.clone(), all.parts(parts).share()) {
+            match fits(longest.clone(), self.runs_max(), all.parts(parts).share()) {
                 true => low = parts,
                 false => high = parts,
             }
@@ -140,8 +151,8 @@ impl Loans<'_> {
 }
 
 /// Whether runs in extents of these lengths hold all of this, if [`Loans::reserve`] fills them.
-fn fits(mut lengths: Vec<u64, RUNS_MAX>, mut share: Share) -> bool {
-    for _ in 0..RUNS_MAX {
+fn fits(mut lengths: Vec<u64, RUNS_MAX>, runs_max: usize, mut share: Share) -> bool {
+    for _ in 0..runs_max {
         if share.bytes == 0 {
             break;
         }

@@ -37,6 +37,7 @@ use std::vec::Vec;
 use zerocopy::IntoBytes;
 
 mod coverage;
+mod run_ids;
 
 const VOLUME_BLOCKS: u64 = 1 << 14;
 const DIRTY: DirtyBudget = DirtyBudget { dirty_items: 300, dirty_chunks: 1500 };
