@@ -1,8 +1,8 @@
 //! Outrider's core: the file system logic, without any I/O.
 //!
 //! A node (a server, a mount or a voter) is a state machine that consumes events, does bounded work
-//! and produces actions; see [`node`]. In `docs/internals`, `design.md` gives the design rationale,
-//! and `format.md` and `wire.md` specify the on-disk and wire formats.
+//! and produces actions; see [`node`]. In `docs/internals`, `README.md` gives the design rationale,
+//! and the pages in `format/` specify the on-disk and wire formats.
 //!
 //! # Architecture invariants
 //!

@@ -1,4 +1,4 @@
-//! Compares the format pages in `docs/internals` with the code. Every record must have a table with
+//! Compares the format pages in `docs/internals/format` with the code. Every record must have a table with
 //! the same fields, offsets and sizes, and every message kind a row.
 //!
 //! `OUTRIDER_BLESS=1 cargo test -p outrider-core --test format_document` regenerates the derived
@@ -133,10 +133,10 @@ fn messages() -> Vec<Structure> {
 
 #[test]
 fn documents_match_structures() {
-    check("format.md", |document| sections(&fixed_blocks(), document));
-    check("format-trees.md", |document| sections(&trees(), document));
-    check("format-items.md", |document| sections(&items(), document));
-    check("format-journal.md", |document| sections(&journals(), document));
+    check("disk.md", |document| sections(&fixed_blocks(), document));
+    check("trees.md", |document| sections(&trees(), document));
+    check("items.md", |document| sections(&items(), document));
+    check("journal.md", |document| sections(&journals(), document));
     check("wire.md", |document| {
         let mut all = sections(&conversation(), document);
         all.push(table("ErrorCode", ERRORS, document, errors));
@@ -228,7 +228,7 @@ fn errors(_: &str) -> String {
 /// Compares the sections of a document with their expected text, or rewrites them when blessing.
 fn check(file: &str, sections: impl Fn(&str) -> Vec<Section>) {
     let path =
-        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals").join(file);
+        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/format").join(file);
     let mut document = std::fs::read_to_string(&path).expect("the document exists");
     let bless = std::env::var_os("OUTRIDER_BLESS").is_some();
     let mut wrong = Vec::new();
