@@ -66,10 +66,10 @@ macro_rules! trace_events {
             /// The mount received a grant.
             GrantReceived { lock: LockName, mode: Mode, generation: u64 }
                 => Lock Debug "grant received: lock={} mode={} generation={}";
-            /// The server had no room for the mount's lock request.
+            /// The server refused the mount's lock request for lack of capacity.
             RefusalReceived { lock: LockName, mode: Mode, reason: Refusal }
                 => Lock Debug "refusal received: lock={} mode={} reason={}";
-            /// The server asked the mount to give up all but `to` of a lock.
+            /// The server revoked a lock, down to the mode `to`.
             RevokeReceived { lock: LockName, to: Mode, generation: u64 }
                 => Lock Debug "revoke received: lock={} to={} generation={}";
             /// A revocation on the mount entered a phase.
@@ -96,7 +96,7 @@ macro_rules! trace_events {
             /// The server had no room for a lock request.
             RefusalSent { client: ClientId, lock: LockName, mode: Mode, reason: Refusal }
                 => Lock Debug "refusal sent: client={} lock={} mode={} reason={}";
-            /// The server asked a client to give up all but `to` of a lock.
+            /// The server revoked a client's lock, down to the mode `to`.
             RevokeSent { client: ClientId, lock: LockName, to: Mode, generation: u64 }
                 => Lock Debug "revoke sent: client={} lock={} to={} generation={}";
             /// A client gave a lock back.

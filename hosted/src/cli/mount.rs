@@ -1,4 +1,4 @@
-//! `outrider mount`: options and the checks before a mount. The process is [`crate::daemon::mount`].
+//! `outrider mount`: options and preliminary checks. The process is [`crate::daemon::mount`].
 
 use super::log_options::LogOptions;
 use crate::admin::remount::remount;

@@ -1,25 +1,22 @@
-//! FenceQueue: a program of the operator's cuts hosts off from the device, and says whether they are.
+//! The fencing program: an operator's program that fences a host from the device and confirms it.
 //!
-//! The program is run for one client at a time, which has been evicted already. It gets who that is
-//! in its environment:
+//! It runs for one evicted client at a time, which the core selects. Its environment has:
 //!
-//! | variable | is |
+//! | variable | value |
 //! |---|---|
-//! | `OUTRIDER_CLIENT` | the client's number, also its only argument |
-//! | `OUTRIDER_HOST_ID`, `OUTRIDER_BOOT_ID` | where it ran, 32 hexadecimal digits each |
-//! | `OUTRIDER_OWN_BOOT` | 1 if that is the very boot that the program runs in, else 0 |
+//! | `OUTRIDER_CLIENT` | the client id, which is also the only argument |
+//! | `OUTRIDER_HOST_ID`, `OUTRIDER_BOOT_ID` | the client's host and boot, 32 hex digits each |
+//! | `OUTRIDER_OWN_BOOT` | 1 if the program runs in that same boot, else 0 |
 //! | `OUTRIDER_DEVICE`, `OUTRIDER_UUID` | the volume |
-//! | `OUTRIDER_FAILURES` | how often queue this client has failed in this term |
+//! | `OUTRIDER_FAILURES` | failed attempts to fence this client in this term |
 //!
 //! # Invariants
 //!
-//! * The exit status 0 is the only proof. Another status, a signal, a program that cannot be started
-//!   or takes longer than [`TIMEOUT`] are none.
-//! * A program that takes too long is killed, with all of its process group, before the failure is
-//!   told; so is one that is at work when the node stop.
-//! * The node never waits: the program has a thread of its own beside it.
-//!
-//! What this module deliberately doesn't know: who is to be fenced, and when it is tried again.
+//! * Only exit code 0 confirms a fence. Another code, a signal, a failure to start and a run longer
+//!   than [`TIMEOUT`] do not.
+//! * A program that times out is killed with its whole process group before the failure is
+//!   reported. So is one that is still running when the node stops.
+//! * The node never waits for the program, which runs from a separate thread.
 
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
@@ -39,12 +36,12 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long the program may take.
+/// How long the program may run.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// How often it is looked at.
+/// Poll interval for the program's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Who is asked to fence, from beside the node.
+/// The node's end of the queue of clients to fence.
 #[derive(Debug)]
 pub(crate) struct FenceQueue {
     to: Sender<Fence>,
@@ -52,9 +49,9 @@ pub(crate) struct FenceQueue {
 }
 
 impl FenceQueue {
-    /// Passes on who is to be fenced. Doesn't wait.
+    /// Queues a client. Never blocks.
     pub(crate) fn push(&self, fence: Fence) {
-        // Its thread lives as long as this.
+        // The thread runs until this queue is dropped.
         let _ = self.to.send(fence);
     }
 }
@@ -65,7 +62,7 @@ impl Drop for FenceQueue {
     }
 }
 
-/// The thread that fences; not started yet.
+/// The fencing thread, before it is started.
 #[derive(Debug)]
 pub(crate) struct Fencer {
     program: Program,
@@ -73,7 +70,7 @@ pub(crate) struct Fencer {
     stop: Arc<AtomicBool>,
 }
 
-/// What is run, and what it is told each time.
+/// The program, and the parameters that are the same for each run.
 #[derive(Debug)]
 struct Program {
     path: PathBuf,
@@ -83,7 +80,7 @@ struct Program {
     timeout: Duration,
 }
 
-/// A fencer that runs this program, and what asks it.
+/// Creates a fencer for the program at `path`, and its queue.
 #[must_use]
 pub(crate) fn fencer(
     path: &Path,
@@ -103,19 +100,15 @@ pub(crate) fn fencer(
     (FenceQueue { to, stop: Arc::clone(&stop) }, Fencer { program, from, stop })
 }
 
-/// Whether this can be run, as far as its permissions say.
+/// Whether the path is a file with an execute permission bit.
 #[must_use]
 pub(crate) fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
 }
 
 impl Fencer {
-    /// Starts the thread, which stop with its [`FenceQueue`]. It calls `told` with what has come of
-    /// each fence.
-    ///
-    /// # Errors
-    ///
-    /// If there is no thread to be had.
+    /// Starts the thread, which exits when its [`FenceQueue`] is dropped. It calls `on_result` with
+    /// each client, and whether that client is now fenced.
     pub(crate) fn start(
         self,
         on_result: impl Fn(ClientId, bool) + Send + 'static,
@@ -140,9 +133,9 @@ impl Fencer {
 }
 
 impl Program {
-    /// Runs the program for one client. Why that is no proof, if it isn't.
+    /// Runs the program for one client. The error is the reason why the fence is not confirmed.
     fn run(&self, fence: &Fence, stop: &AtomicBool) -> Result<(), String> {
-        // What it says is for people, like what the server tells.
+        // The program's output is for the operator, like the server's log.
         let started = self.command(fence).stdout(io::stderr()).spawn();
         let mut child = started.map_err(|error| format!("cannot be started: {error}"))?;
         let until = Instant::now() + self.timeout;
@@ -193,10 +186,10 @@ fn check_status(status: ExitStatus) -> Result<(), String> {
     }
 }
 
-/// Kills the program and what it has started, and waits for it.
+/// Kills the program's process group, and reaps the program.
 fn kill(child: &mut Child) {
     if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
-        // It may have ended just now.
+        // It may have just exited.
         let _ = kill_process_group(group, Signal::KILL);
     }
     let _ = child.wait();

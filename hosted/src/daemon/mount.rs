@@ -107,10 +107,11 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     }
     // Resolved now: once the volume is mounted there, a lookup could block on this process.
     let at = config.dir.canonicalize().map_err(failed)?;
-    control::serve(device, &control::Role::Mount(at.display().to_string())).map_err(failed)?;
+    let node_waker = Bell::new().map_err(failed)?;
+    let role = control::Role::Mount(at.display().to_string());
+    control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut exit_report = LastWord::new().map_err(failed)?;
 
-    let node_waker = Bell::new().map_err(failed)?;
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let (pump, data) = setup::build_node(config, &node_waker)?;
     let watchdog = WatchdogFeed::start(config)?;

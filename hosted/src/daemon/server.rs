@@ -107,10 +107,11 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let lifetime = IoLifetime::of(device, &volume);
     let node_config = setup::node_config(config, &volume, slot_locks.exclusion(), &lifetime)?;
     lifetime.log(device, slot);
-    control::serve(device, &control::Role::Server(slot.number().into())).map_err(failed)?;
+    let (node_waker, main_waker) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
+    let role = control::Role::Server(slot.number().into());
+    control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
 
-    let (node_waker, main_waker) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
     let pump = setup::build_node(device, &node_config, &node_waker)?;
     let grace = server_grace(Duration::from_millis(node_config.quorum.lease_ms.into()));
     let watchdog = config.watchdog.then(|| Watchdog::start(grace, config.system_log, None));

@@ -1,14 +1,12 @@
-//! A server on a system that shuts down: its own host's mounts go first.
+//! Shutdown order on a host: a server waits for the host's own mounts.
 //!
-//! A system asks all processes to end at about one time, and users of a mount may take long. What
-//! they write last must be taken, and without a server their mount can't leave either.
+//! A system that shuts down signals all processes at about the same time, and the users of a mount
+//! may be slow to exit. The mount needs a server to commit their last writes and to leave.
 //!
 //! # Invariants
 //!
-//! * A mount is there until its process has ended. The table of mounts doesn't have one any more
-//!   that leaves, or that was detached while files of it are open.
-//!
-//! What this module deliberately doesn't know: how a server stops.
+//! * A mount counts until its process has exited. The mount table alone is not enough: it omits a
+//!   mount that is leaving, or that was detached with files still open.
 
 use crate::volume::exclusive::holders;
 use crate::volume::exclusive::holders::number;
@@ -21,13 +19,13 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Whether a server of this device that is asked to end is to wait until [mounts](has_mount) of it
-/// on this host have left.
+/// Whether a server that was signalled must first wait for this host's [mounts](has_mount) of its
+/// device.
 pub(crate) fn must_wait_for_mounts(device: &Path) -> bool {
     has_mount(device) && is_shutting_down()
 }
 
-/// Whether this host has mounted it, or is still leaving it.
+/// Whether this host has a mount of the device, including one that is still leaving.
 pub(crate) fn has_mount(device: &Path) -> bool {
     is_in_table(device) || holders::has_mount(device)
 }
@@ -39,7 +37,7 @@ fn is_in_table(device: &Path) -> bool {
     ours.any(|mount| identity(Path::new(&mount.source)) == Some(own))
 }
 
-/// A block device by its number, a file by where it stands.
+/// Identifies a block device by its number, and a file by its file system and inode.
 fn identity(device: &Path) -> Option<(u64, u64)> {
     match number(device) {
         Some(number) => Some((0, number)),
@@ -47,7 +45,7 @@ fn identity(device: &Path) -> Option<(u64, u64)> {
     }
 }
 
-/// Whether the system shuts down, as systemd has it, or the run level of others.
+/// Whether the system is shutting down, according to systemd or else to the run level.
 fn is_shutting_down() -> bool {
     match output_of("systemctl", &["is-system-running"]) {
         Some(state) => state.trim() == "stopping",
@@ -55,14 +53,14 @@ fn is_shutting_down() -> bool {
     }
 }
 
-/// What a program prints, if it is there and ends soon.
+/// The standard output of a program, if it exists and exits in time.
 fn output_of(program: &str, args: &[&str]) -> Option<String> {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().ok()?;
     let until = Instant::now() + TIMEOUT;
-    // It prints a word, for which a pipe has room.
+    // The output is one word, so the pipe cannot fill up.
     while child.try_wait().ok()?.is_none() {
         if Instant::now() > until {
             let _ = child.kill();

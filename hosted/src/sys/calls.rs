@@ -12,7 +12,7 @@ use nix::libc;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-/// Calls that can block, and that neither walk a path nor ask for a file's attributes.
+/// Calls that can block, and that neither walk a path nor request a file's attributes.
 const UNRELATED: &[libc::c_long] = &[
     libc::SYS_accept,
     libc::SYS_accept4,
@@ -55,7 +55,7 @@ const TRANSFERS: [libc::c_long; 4] =
 /// How the links of those descriptors begin in `/proc/TID/fd`.
 const STREAMS: [&str; 5] = ["pipe:[", "socket:[", "/dev/pts/", "/dev/tty", "/dev/console"];
 
-/// What a line of `/proc/TID/syscall` shows.
+/// The meaning of a line of `/proc/TID/syscall`.
 #[derive(Debug, PartialEq, Eq)]
 enum Call {
     /// One of [`UNRELATED`], or no call: the thread is stopped or in a page fault.
@@ -72,7 +72,7 @@ pub fn has_exited(thread: u32) -> bool {
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
-/// Whether a thread is a zombie, or is blocked outside any call that walks a path or asks for a
+/// Whether a thread is a zombie, or is blocked outside any call that walks a path or requests a
 /// file's attributes. Blocks while its process is in execve(2).
 #[must_use]
 pub fn is_in_unrelated_call(thread: u32) -> bool {

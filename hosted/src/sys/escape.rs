@@ -1,35 +1,35 @@
-//! What others have named (volumes, hosts, files), as text that does nothing to where it is shown.
+//! Escaping of untrusted names (volumes, hosts, files) for terminals and logs.
 //!
 //! # Invariants
 //!
-//! * No name moves a cursor, begins a line, or turns round what follows it.
-//! * What would is written as JSON escapes it, so JSON that went through here says the same.
-//!
-//! What this module deliberately doesn't know: where a name comes from.
+//! * No name can move the cursor, start a line or reverse the text that follows it.
+//! * Such characters are written as JSON escapes, so escaping JSON text does not change its value.
 
 use std::fmt::{Display, Write};
 
-/// Controls, separators of lines, and what changes the direction of writing.
-fn acts(c: char) -> bool {
+/// Whether this is a control character, a line separator or a bidirectional override.
+fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// This as one line.
+/// Escapes the text as a single line.
 pub fn plain(what: impl Display) -> String {
-    escape(&what.to_string(), acts)
+    escape(&what.to_string(), is_unsafe)
 }
 
-/// Lines, which stay lines.
+/// Escapes the text, but keeps newlines and tabs.
 #[must_use]
 pub fn plain_lines(lines: &str) -> String {
-    escape(lines, |c| acts(c) && !matches!(c, '\n' | '\t'))
+    escape(lines, |c| is_unsafe(c) && !matches!(c, '\n' | '\t'))
 }
 
-fn escape(text: &str, must: impl Fn(char) -> bool) -> String {
+fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        match must(c) {
-            true => write!(shown, "\\u{:04x}", u32::from(c)).expect("a string takes all"),
+        match needs_escape(c) {
+            true => {
+                write!(shown, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail")
+            }
             false => shown.push(c),
         }
     }

@@ -10,7 +10,7 @@
 //!   of that id, the volume's key, and the hardware id if there is one, which a hypervisor changes
 //!   for each copy of a virtual machine. Copies without a hardware id must not share a machine id
 //!   (`systemd-machine-id-setup`); containers that share one must share the network namespace.
-//! * Released programs leave the hardware id out. Such names are recognised: [`earlier_name`].
+//! * Early 0.1 builds omit the hardware id. Such names are recognised: [`earlier_name`].
 //! * A machine without an id is named after its boot. After a reboot an operator has to confirm
 //!   that a server which did not shut down cleanly is gone.
 
@@ -35,18 +35,18 @@ mod writers;
 
 pub use slot_lock::{SlotLock, slots_held};
 
-/// Where the machine's id may stand: 32 hexadecimal digits, see machine-id(5).
+/// The locations of the machine id: 32 hexadecimal digits, see machine-id(5).
 const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
-/// The id of the hardware, real or not, for user 0 to read.
+/// The id of the physical or virtual hardware. Only root can read it.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
 
 const RUNTIME_DIR: &str = "/run/outrider";
 
-/// Who a voter is that starts here and now.
+/// The identity of a server that starts now on this host.
 ///
 /// # Errors
 ///
-/// If the system doesn't tell its boot's id.
+/// If the boot id cannot be read.
 pub fn identity(
     volume: &Super,
     entropy: &mut SystemEntropy,
@@ -67,11 +67,11 @@ pub fn identity(
     })
 }
 
-/// What this machine is called on a volume, and its boot.
+/// This host's name on a volume, and its boot id.
 ///
 /// # Errors
 ///
-/// If the system doesn't tell its boot's id.
+/// If the boot id cannot be read.
 pub fn machine(volume: &Super) -> io::Result<Machine> {
     let boot = super::procfs::boot_id()?;
     let boot = parse_id(&boot).ok_or(ErrorKind::InvalidData)?;
@@ -80,14 +80,14 @@ pub fn machine(volume: &Super) -> io::Result<Machine> {
     Ok(Machine { host, boot: BootId(boot) })
 }
 
-/// What this host's clock says: milliseconds since 1970, in UTC.
+/// This host's wall clock: milliseconds since 1970, in UTC.
 #[must_use]
 pub fn clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What released programs call this machine, if it has an id.
+/// This host's name without the hardware id, as early 0.1 builds record it.
 #[must_use]
 pub fn earlier_name(volume: &Super) -> Option<HostId> {
     Some(name(volume, machine_id()?, None))
@@ -109,7 +109,7 @@ pub fn show_id(id: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
 }
 
-/// 32 hexadecimal digits, with or without the dashes of a UUID, and not all zero.
+/// Parses 32 hexadecimal digits, with or without the dashes of a UUID. Rejects zero.
 fn parse_id(text: &str) -> Option<[u8; 16]> {
     let digits: String = text.trim().chars().filter(|c| *c != '-').collect();
     if digits.len() != 32 || !digits.chars().all(|c| c.is_ascii_hexdigit()) {
@@ -119,7 +119,7 @@ fn parse_id(text: &str) -> Option<[u8; 16]> {
     (id != 0).then(|| id.to_be_bytes())
 }
 
-/// Something that is different on each volume, and that only who can read the volume can make.
+/// A hash that is keyed by the volume. Computing it requires read access to the volume.
 fn digest(purpose: &[u8], volume: &Super, what: &[u8]) -> [u8; 16] {
     let mut hash = Blake2s256::new();
     hash.update(purpose);
@@ -145,38 +145,37 @@ pub fn runtime_dir() -> io::Result<&'static Path> {
     Ok(dir)
 }
 
-/// The name under which this host's users of a volume on a block device share their
-/// exclusive open to it.
+/// The socket name through which this host's users of a block device share its exclusive open.
 #[must_use]
 pub fn claim_name(volume: &Super, device: u64) -> String {
     let name = digest(b"outrider device", volume, &device.to_le_bytes());
     format!("outrider/{:032x}", u128::from_be_bytes(name))
 }
 
-/// File systems that no other kernel uses at the same time, so that whoever opens a file meets all
-/// locks on it: those of ext, XFS, Btrfs and F2FS, and what is in memory or laid over these.
+/// File systems that only one kernel uses at a time, so that every opener of a file sees all its
+/// locks: ext, XFS, Btrfs, F2FS, tmpfs and overlayfs.
 const LOCAL: [u32; 6] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994, 0x794c_7630];
-/// Where a volume's file is locked for its slot 0; those of the others follow. Nothing is there.
+/// The offset of slot 0's lock in a volume's file, far past its data. The other slots follow.
 const SLOT_BYTES: i64 = 1 << 62;
 
-/// What locking a slot in the volume's file has come to.
+/// The result of locking a slot in the volume's file.
 #[derive(Debug)]
 pub enum FileLock {
-    /// Nobody who can use the volume has the slot as long as this is open, here or in a process
-    /// that it was passed on to. It counts for images that are run from the file too.
+    /// No other user of the volume can take the slot while this file is open, here or in a process
+    /// that inherited it. This also covers server images that run from the file.
     Held(File),
-    /// Somebody else has it.
+    /// Another process holds the lock.
     InUse,
-    /// The volume is no file, or other kernels may use it: a lock would prove nothing.
+    /// The volume is not a file, or other kernels may use it, so a lock would prove nothing.
     Unproven,
 }
 
-/// Locks a slot in the file that the volume is. As of [`SlotLock`], the system takes the lock back
-/// only when the last thread of the last process that holds it has ended.
+/// Locks a slot in the volume's file. As with [`SlotLock`], the kernel releases the lock only when
+/// the last thread of the last holder has exited.
 ///
 /// # Errors
 ///
-/// If the file can't be opened or locked.
+/// If the file cannot be opened or locked.
 pub fn lock_in_file(path: &Path, slot: Slot) -> io::Result<FileLock> {
     let file = File::options().read(true).write(true).open(path)?;
     if !is_local_file(&file)? {
@@ -239,12 +238,12 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_itself_on_one_volume_and_somebody_else_on_another() {
+    fn host_id_is_stable_on_a_volume_and_differs_between_volumes() {
         let mut entropy = SystemEntropy::open().unwrap();
-        let mut who = |fsid| {
+        let mut identify = |fsid| {
             identity(&volume(fsid), &mut entropy, Vouched::Nothing, Exclusion::Host).unwrap()
         };
-        let (first, second, elsewhere) = (who(1), who(1), who(2));
+        let (first, second, elsewhere) = (identify(1), identify(1), identify(2));
         assert_eq!((first.host, first.boot), (second.host, second.boot));
         assert_ne!(first.incarnation, second.incarnation);
         assert_ne!(first.host, elsewhere.host);
@@ -256,12 +255,12 @@ mod tests {
         let name = |hardware| name(&volume, [1; 16], hardware);
         assert_ne!(name(Some([2; 16])), name(Some([3; 16])));
         assert_ne!(name(Some([2; 16])), name(None));
-        // As released programs have it.
+        // The name in early 0.1 builds.
         assert_eq!(name(None), HostId(digest(b"outrider host", &volume, &[1; 16])));
     }
 
     #[test]
-    fn only_an_id_is_an_id() {
+    fn malformed_ids_are_rejected() {
         let id = Some([0xab; 16]);
         assert_eq!(parse_id(&"ab".repeat(16)), id);
         assert_eq!(parse_id("abababab-abab-abab-abab-abababababab\n"), id);
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_held_by_one_at_a_time() {
+    fn slot_lock_is_exclusive() {
         let [one, other] = [Slot::new(0).unwrap(), Slot::new(1).unwrap()];
         let volume = volume(u64::from(std::process::id()));
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -286,11 +285,11 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_of_a_file_is_held_by_one_at_a_time_and_nowhere_else_is_it_said_to_be() {
+    fn slot_lock_in_a_file_is_exclusive_and_unproven_on_a_device() {
         let [one, other] = [Slot::new(0).unwrap(), Slot::new(1).unwrap()];
         let file = tempfile::NamedTempFile::new().unwrap();
         let lock = |slot| lock_in_file(file.path(), slot).unwrap();
-        let FileLock::Held(held) = lock(one) else { panic!("this is no local file system") };
+        let FileLock::Held(held) = lock(one) else { panic!("not a local file system") };
         assert!(matches!(lock(one), FileLock::InUse));
         assert!(matches!(lock(other), FileLock::Held(_)));
         let passed_on = held.try_clone().unwrap();

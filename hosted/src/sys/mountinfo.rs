@@ -13,21 +13,21 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
-/// What names of attributes begin with that Linux lets everybody read, without asking the file
-/// system for permissions.
+/// The prefix of the xattr names that Linux lets any user read, without a permission check that
+/// would send a request to the file system.
 pub const READABLE: &str = "system.";
 
-/// Links that one path may lead through, as path_resolution(7) has it.
+/// The maximum number of symbolic links in one path; see path_resolution(7).
 const LINKS_MAX: u32 = 40;
 
-/// A line of the table.
+/// An entry of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounted {
     /// The mount's id. The kernel reuses it after an unmount.
     pub id: u32,
-    /// `major:minor` of what is mounted.
+    /// The `major:minor` of the file system.
     pub device: String,
-    /// Where it is mounted.
+    /// The mount point.
     pub path: PathBuf,
     /// The flags of this mount point, such as `rw,nodev`.
     pub flags: String,
@@ -35,27 +35,28 @@ pub struct Mounted {
     pub owner: Option<u32>,
     /// The file system's type, with its subtype.
     pub kind: String,
-    /// What is mounted: for Outrider its device.
+    /// The source. For Outrider, that is the device.
     pub source: OsString,
-    /// The kernel checks who may do what, and asks a mount for what it needs to know for that.
+    /// It has `default_permissions`: the kernel checks permissions, and requests the attributes for
+    /// that from the mount.
     pub checked: bool,
     /// It is writable, and not `noatime`.
     pub updates_atime: bool,
 }
 
 impl Mounted {
-    /// Whether it is one of a volume.
+    /// Whether it is an Outrider mount.
     #[must_use]
     pub fn is_outrider(&self) -> bool {
         matches!(self.kind.as_str(), "fuse.outrider" | "fuseblk.outrider")
     }
 }
 
-/// All mounts, those on top after those they cover.
+/// All mounts. A mount is listed after those that it covers.
 ///
 /// # Errors
 ///
-/// If the table can't be read.
+/// If the table cannot be read.
 pub fn mounts() -> io::Result<Vec<Mounted>> {
     table(&Process::current())
 }
@@ -92,23 +93,23 @@ pub fn enter_namespace(namespace: &Path, paths: &[&Path]) -> io::Result<()> {
     directory.map_or(Ok(()), std::env::set_current_dir)
 }
 
-/// All mounts that the process sees of which this is the directory in `/proc`.
+/// The mount table of a process.
 fn table(process: &Process) -> io::Result<Vec<Mounted>> {
     let table = fs::read(process.path("mountinfo"))?;
     Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
-/// A process with a mount namespace that isn't this one's.
+/// A process in another mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stranger {
-    /// Its number.
+    /// Its process id.
     pub pid: u32,
-    /// What it is called.
+    /// Its name.
     pub name: String,
 }
 
-/// Who else has what is mounted as this device (`major:minor`): a process of each other mount
-/// namespace. What this user may not see is left out.
+/// One process of each other mount namespace in which the file system `major:minor` is mounted.
+/// Processes that this user may not inspect are left out.
 #[must_use]
 pub fn strangers(device: &str) -> Vec<Stranger> {
     let mut seen = vec![Process::current().namespace("mnt").ok()];
@@ -128,8 +129,8 @@ pub fn strangers(device: &str) -> Vec<Stranger> {
     users
 }
 
-/// The name by which the mount at this path is asked for an attribute that tells of itself, so that
-/// it can answer whatever it waits for: one of which Linux believes that everybody may read it.
+/// The name under which to read a status xattr of the mount at `at`. It avoids the kernel's
+/// permission check, so the mount can answer even while its other requests are blocked.
 #[must_use]
 pub fn telling_xattr(at: &Path, name: &str) -> String {
     let table = mounts().unwrap_or_default();
@@ -137,22 +138,22 @@ pub fn telling_xattr(at: &Path, name: &str) -> String {
     if checked { format!("{READABLE}{name}") } else { name.to_owned() }
 }
 
-/// The mount that an absolute path without links is in.
+/// The mount that contains an absolute path without symbolic links.
 #[must_use]
 pub fn over<'t>(table: &'t [Mounted], path: &Path) -> Option<&'t Mounted> {
     let over = table.iter().filter(|mount| path.starts_with(&mount.path));
-    // The last of those with the longest path lies over the others.
+    // Of the mounts with the longest path, the last covers the others.
     over.max_by_key(|mount| mount.path.components().count())
 }
 
-/// An absolute path to the same, without links.
+/// Makes a path absolute and resolves its symbolic links.
 ///
-/// In a mount of a volume names are taken as they are, and nothing is looked at: that would wait
-/// for a server, and fail if the mount's process is gone.
+/// Inside an Outrider mount, names are taken literally. A lookup there could wait for a server, and
+/// fails if the mount's process has died.
 ///
 /// # Errors
 ///
-/// If its links lead in a circle.
+/// If the links form a loop.
 pub fn resolve(table: &[Mounted], path: &Path) -> io::Result<PathBuf> {
     let parts = |path: &Path| -> Vec<OsString> {
         let parts = path.components().filter(|part| *part != Component::CurDir);
@@ -200,7 +201,7 @@ fn parse(line: &[u8]) -> Option<Mounted> {
     Some(Mounted { updates_atime, id, device, path, flags, owner, kind, source, checked })
 }
 
-/// Blanks, tabs, newlines and backslashes stand as a backslash and three octal digits.
+/// Spaces, tabs, newlines and backslashes are encoded as a backslash and three octal digits.
 fn unescape(field: &[u8]) -> OsString {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -222,7 +223,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn the_table_is_read() {
+    fn mount_table_is_parsed() {
         assert!(mounts().unwrap().iter().any(|mount| mount.path == Path::new("/proc")));
         assert_eq!(strangers("no device"), []);
         let line = br"36 35 0:52 / /mnt/a\040b rw,nosuid shared:1 - fuse.outrider /dev/x\134y rw";

@@ -1,8 +1,8 @@
-//! What a service tells the manager that started it: see sd_notify(3).
+//! Notifications to the service manager; see sd_notify(3).
 //!
 //! # Invariants
 //!
-//! * Whether there is a manager, and whether it listens, makes no difference to the service.
+//! * A notification never blocks or fails, even if there is no manager or it does not read.
 
 use crate::sys::escape::plain;
 use std::env;
@@ -12,15 +12,15 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Where it listens, as it says in the environment.
+/// The environment variable with the manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Tells it that the service is ready.
+/// Reports that the service is ready.
 pub fn ready() {
     notify("READY=1");
 }
 
-/// Tells it how the service stands, in one line for people.
+/// Sets the one-line status that `systemctl status` shows.
 pub fn status(text: &str) {
     notify(&format!("STATUS={}", plain(text)));
 }
@@ -49,7 +49,7 @@ mod tests {
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
     #[test]
-    fn a_manager_hears_by_a_path_and_by_an_abstract_name() {
+    fn notification_reaches_a_path_and_an_abstract_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("manager");
         let name = format!("outrider-test-manager-{}", std::process::id());

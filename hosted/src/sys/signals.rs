@@ -1,11 +1,11 @@
-//! Requests to end as something to wait for: SIGTERM, SIGINT and SIGHUP, and the end of whoever
-//! waits to hear from this process.
+//! Shutdown requests that a thread can wait for: SIGTERM, SIGINT, SIGHUP, and the exit of a parent
+//! that waits for this process's output.
 //!
 //! # Invariants
 //!
-//! * Signals that come together are one request: systemd sends SIGHUP right after SIGTERM, and who
-//!   signals a group may signal its leader as well.
-//! * A signal that was ignored when the program was started stays so: nohup(1) has its effect.
+//! * Signals that arrive together are one request: systemd sends SIGHUP right after SIGTERM, and a
+//!   sender may signal both a process group and its leader.
+//! * A signal that was ignored when the program started stays ignored, so nohup(1) works.
 
 use crate::platform::clock::BootClock;
 use crate::platform::wait::{Bell, wait};
@@ -19,80 +19,80 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// What comes within this time after a request belongs to it.
-const TOGETHER: Duration = Duration::from_secs(1);
+/// A signal within this time after a request is part of that request.
+const COALESCE_WINDOW: Duration = Duration::from_secs(1);
 
-/// How the process is asked to end.
+/// A request to shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
-    /// For the first time: in good order.
+    /// The first request: shut down cleanly.
     First,
-    /// Again: now.
+    /// A repeated request: exit now.
     Again,
 }
 
-/// Those who ask the process to end, from now on.
+/// The source of shutdown requests.
 #[derive(Debug)]
 pub struct Signals {
-    came: UnixStream,
-    /// A pipe whose reader waits to hear from this process.
+    socket: UnixStream,
+    /// A pipe whose reader waits for this process's output.
     awaited: Option<OwnedFd>,
     requests: Requests,
 }
 
 impl Signals {
-    /// Catches them, in the whole process and for good.
+    /// Installs the signal handlers, permanently and for the whole process.
     ///
     /// # Errors
     ///
-    /// If the system doesn't let it.
+    /// If a handler or its socket cannot be set up.
     pub fn catch() -> io::Result<Signals> {
-        let (came, write) = UnixStream::pair()?;
-        came.set_nonblocking(true)?;
+        let (socket, write) = UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
         let ignored = ignored()?;
         for signal in [SIGTERM, SIGINT, SIGHUP] {
             if ignored & bit(signal) == 0 {
                 pipe::register(signal, write.try_clone()?)?;
             }
         }
-        Ok(Signals { came, awaited: None, requests: Requests::default() })
+        Ok(Signals { socket, awaited: None, requests: Requests::default() })
     }
 
-    /// Takes the end of whoever reads this pipe for a request as well.
+    /// Also treats it as a request when the reader of this pipe closes it.
     pub fn watch_reader(&mut self, pipe: OwnedFd) {
         self.awaited = Some(pipe);
     }
 
-    /// The reader has heard what it waited for, and may end.
+    /// Stops watching the pipe: its reader has the output, and may exit.
     pub fn forget_reader(&mut self) {
         self.awaited = None;
     }
 
-    /// Sleeps until the process is asked to end, the bell has rung, or it is `until` (never, if
-    /// `None`). How it was asked, if it was.
+    /// Sleeps until a request arrives, `bell` rings, or the time is `until`. Returns the request,
+    /// if there was one.
     ///
     /// # Errors
     ///
-    /// Those of the system.
+    /// If polling or reading fails.
     pub fn wait(&mut self, bell: &Bell, until: Option<Instant>) -> io::Result<Option<Request>> {
         let now = BootClock.now();
         self.requests.listen(now);
-        let sources = [Some(self.came.as_fd()), self.awaited.as_ref().map(AsFd::as_fd)];
+        let sources = [Some(self.socket.as_fd()), self.awaited.as_ref().map(AsFd::as_fd)];
         let sources: Vec<_> = sources.into_iter().flatten().collect();
         wait(bell, &sources, now, until)?;
-        let came = self.take_signals()? | self.take_end_of_reader()?;
-        Ok(if came { self.requests.on_signal(BootClock.now()) } else { None })
+        let is_signalled = self.take_signals()? | self.take_end_of_reader()?;
+        Ok(if is_signalled { self.requests.on_signal(BootClock.now()) } else { None })
     }
 
-    /// Whether it was asked again.
+    /// Whether a repeated request has arrived.
     #[must_use]
     pub fn insist(&self) -> bool {
         matches!(self.requests.last, Some((Request::Again, _)))
     }
 
     fn take_signals(&mut self) -> io::Result<bool> {
-        let mut came = [0; 64];
-        match self.came.read(&mut came) {
+        let mut bytes = [0; 64];
+        match self.socket.read(&mut bytes) {
             Ok(count) => Ok(count > 0),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(false),
@@ -102,7 +102,7 @@ impl Signals {
 
     fn take_end_of_reader(&mut self) -> io::Result<bool> {
         let Some(pipe) = &self.awaited else { return Ok(false) };
-        // An end that is written to tells of nothing else unasked.
+        // With no events requested, the write end of a pipe reports only that its reader is gone.
         let mut fds = [PollFd::new(pipe, PollFlags::empty())];
         poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
         let ended = !fds[0].revents().is_empty();
@@ -113,22 +113,22 @@ impl Signals {
     }
 }
 
-/// Which signals are one request.
+/// The grouping of signals into requests.
 #[derive(Debug, Default)]
 struct Requests {
-    /// The last one, and when it came, or when what was to be done about it was done.
+    /// The last request, and when it arrived or when its handling ended.
     last: Option<(Request, Instant)>,
-    /// It is being done.
-    answering: bool,
+    /// The last request is being handled.
+    is_handling: bool,
 }
 
 impl Requests {
-    /// Whoever answers requests waits for the next.
+    /// Called when the thread starts to wait for the next request.
     fn listen(&mut self, now: Instant) {
-        if std::mem::take(&mut self.answering)
+        if std::mem::take(&mut self.is_handling)
             && let Some((_, since)) = &mut self.last
         {
-            // What has come meanwhile may be as old as the request.
+            // A signal that arrived during the handling may be as old as the request.
             *since = now;
         }
     }
@@ -136,15 +136,15 @@ impl Requests {
     fn on_signal(&mut self, now: Instant) -> Option<Request> {
         let request = match self.last {
             None => Request::First,
-            Some((_, last)) if now.since(last) < TOGETHER => return None,
+            Some((_, last)) if now.since(last) < COALESCE_WINDOW => return None,
             Some(_) => Request::Again,
         };
-        (self.last, self.answering) = (Some((request, now)), true);
+        (self.last, self.is_handling) = (Some((request, now)), true);
         Some(request)
     }
 }
 
-/// The signals that this process ignores, as the system shows them.
+/// The mask of the signals that this process ignores.
 fn ignored() -> io::Result<u64> {
     Process::current().status()?.ignored_signals().ok_or_else(|| ErrorKind::InvalidData.into())
 }
@@ -169,7 +169,7 @@ mod tests {
         let mut requests = Requests::default();
         requests.listen(at(0));
         assert_eq!(requests.on_signal(at(10)), Some(Request::First));
-        // What is done about it takes long, and a signal has come right after the first.
+        // Handling the request is slow, and a second signal arrived right after the first.
         requests.listen(at(3000));
         assert_eq!(requests.on_signal(at(3001)), None);
         requests.listen(at(3002));
@@ -182,8 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ignored_is_known() {
-        // Every program in Rust begins so.
+    fn ignored_signals_are_detected() {
+        // Every Rust program starts with SIGPIPE ignored.
         assert_eq!(ignored().unwrap() & (bit(SIGPIPE) | bit(SIGTERM)), bit(SIGPIPE));
     }
 }

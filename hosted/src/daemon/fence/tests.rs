@@ -1,4 +1,4 @@
-//! Programs that succeed, fail, hang, or aren't there.
+//! Tests with fencing programs that succeed, fail, hang or do not exist.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::{Fence, Program, fencer};
@@ -22,7 +22,7 @@ const FENCE: Fence = Fence {
     failures: 3,
 };
 
-/// A script in a directory of its own.
+/// Writes a script into a new temporary directory.
 fn script(body: &str) -> (TempDir, PathBuf) {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("fence");
@@ -43,7 +43,7 @@ fn run(body: &str) -> Result<(), String> {
 }
 
 #[test]
-fn only_success_is_proof() {
+fn only_exit_code_zero_confirms_a_fence() {
     assert_eq!(run("exit 0"), Ok(()));
     assert!(run("exit 3").unwrap_err().contains("exit status: 3"));
     assert!(run("kill -9 $$").unwrap_err().contains("signal: 9"));
@@ -52,7 +52,7 @@ fn only_success_is_proof() {
 }
 
 #[test]
-fn it_is_told_who_is_to_be_cut_off() {
+fn program_gets_the_client_in_its_environment() {
     let (dir, path) = script("echo $#:$1; env | grep OUTRIDER_ | sort");
     let output = program(&path, Duration::from_secs(60)).command(&FENCE).output().unwrap();
     let expected = format!(
@@ -70,7 +70,7 @@ fn it_is_told_who_is_to_be_cut_off() {
 }
 
 #[test]
-fn one_that_hangs_is_killed_with_all_it_has_started() {
+fn hung_program_is_killed_with_its_children() {
     let (dir, path) = script("sleep 600 & echo $! > pid; sleep 600");
     let began = Instant::now();
     let hanging = program(&path, Duration::from_millis(500));
@@ -87,7 +87,7 @@ fn one_that_hangs_is_killed_with_all_it_has_started() {
 }
 
 #[test]
-fn its_thread_tells_what_came_of_it_and_ends_with_who_asks() {
+fn thread_reports_results_and_exits_with_its_queue() {
     let addr = Ipv4Addr::LOCALHOST.to_ipv6_mapped();
     let volume = Super::new(&Identity {
         fsid: 1,
@@ -106,7 +106,7 @@ fn its_thread_tells_what_came_of_it_and_ends_with_who_asks() {
     let thread = fencer.start(move |client, is_fenced| sender.send((client, is_fenced)).unwrap());
     queue.push(FENCE);
     assert_eq!(results.recv(), Ok((ClientId(7), true)));
-    // This one hangs, and is not waited for when the node stop.
+    // This run hangs, and is killed when the queue is dropped.
     queue.push(FENCE);
     drop(queue);
     thread.unwrap().join().unwrap();

@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Poll interval for conditions that have no wakeup.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs until the node has stopped. While the host shuts down, it first waits for the host's mounts.
+/// Runs until the node has stopped. While the host shuts down, it first waits for local mounts.
 pub(super) fn standalone(
     runner: Runner<Node>,
     signals: &mut Signals,

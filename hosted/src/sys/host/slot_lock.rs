@@ -4,9 +4,9 @@
 //!
 //! | lock | excludes |
 //! |---|---|
-//! | a byte of `slots.lock` in the [runtime directory](super::runtime_dir) | root's servers that share `/run` |
+//! | a byte of `slots.lock` in [`runtime_dir`] | root's servers that share `/run` |
 //! | a byte of the block device's node | servers of any user that open the same node |
-//! | an abstract socket name | released programs, and containers that share only the network namespace |
+//! | an abstract socket name | version 0.1, and containers that share only the network namespace |
 //!
 //! A volume in a local file is also covered by [`lock_in_file`](super::lock_in_file).
 //!
@@ -81,7 +81,7 @@ impl SlotLock {
                     Ok(Some(uid)) if has_other_lock && !may_write(uid, device) => {
                         let device = device.display();
                         warn(&format!(
-                            "ignoring socket @{name} of user {uid}, who cannot write to {device}"
+                            "ignoring socket @{name} of user {uid}, which cannot write to {device}"
                         ));
                         let socket = Arc::downgrade(&socket);
                         let thread = thread::Builder::new().name("slot-name".to_owned());
@@ -148,7 +148,7 @@ fn open_lock_file() -> io::Result<File> {
     options.open(runtime_dir()?.join(LOCK_FILE))
 }
 
-/// The offset that stands for a slot in this network namespace: a hash of 62 bits.
+/// The offset that represents a slot in this network namespace: a hash of 62 bits.
 fn slot_byte(volume: &Super, slot: Slot) -> io::Result<i64> {
     // A kernel without network namespaces has no such link.
     let namespace = match Process::current().namespace("net") {
@@ -159,7 +159,7 @@ fn slot_byte(volume: &Super, slot: Slot) -> io::Result<i64> {
     Ok((u128::from_be_bytes(digest(b"outrider slot byte", volume, &key)) >> 66) as i64)
 }
 
-/// The abstract socket name, which must stay as released programs compute it.
+/// The abstract socket name, which must stay as version 0.1 computes it.
 fn slot_name(volume: &Super, slot: Slot) -> String {
     let name = digest(b"outrider slot", volume, &[slot.number()]);
     format!("outrider/{:032x}", u128::from_be_bytes(name))

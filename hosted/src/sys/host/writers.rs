@@ -1,4 +1,4 @@
-//! Whether another user could be running a server on a device.
+//! Detection of other users that could be running a server on a device.
 //!
 //! # Invariants
 //!

@@ -9,11 +9,12 @@
 //! * The kernel does the access check: `/proc/PID/fd` is open only to root and the daemon's owner.
 //! * There is no socket or path that another user could occupy first, and nothing is left behind
 //!   when the daemon is killed.
-//! * Neither the mount nor the node is involved, so it works while they hang.
+//! * A change waits for neither the mount nor the node, so it is confirmed while they hang.
 //! * Any process can imitate a daemon. So a descriptor is opened only after it is known to be a
 //!   memfd or an anonymous pipe, and the imitation cannot make root write to a file.
 
 use super::filter;
+use crate::platform::wait::Bell;
 use crate::sys::procfs::{Process, memfd_target};
 use outrider_core::trace::{Directives, Filter};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
@@ -56,12 +57,13 @@ pub fn device_id(device: &Path) -> io::Result<String> {
     })
 }
 
-/// Lets other processes find this one and change its filter, for as long as it runs.
+/// Lets other processes find this one and change its filter, for as long as it runs. The node takes
+/// a new filter at the end of a turn, so `node_waker` is rung after each change.
 ///
 /// # Errors
 ///
 /// If the device cannot be examined, or a descriptor or thread cannot be created.
-pub fn serve(device: &Path, role: &Role) -> io::Result<()> {
+pub fn serve(device: &Path, role: &Role, node_waker: Bell) -> io::Result<()> {
     let memfd = File::from(memfd_create(MEMFD_NAME, MemfdFlags::CLOEXEC)?);
     let (reader, writer) = io::pipe()?;
     let mut description = json!({ "device": device_id(device)?, "pipe": writer.as_raw_fd() });
@@ -85,6 +87,7 @@ pub fn serve(device: &Path, role: &Role) -> io::Result<()> {
                 Ok(directives) => filter::apply(&directives),
                 Err(error) => tracing::warn!("ignoring a new log filter: {error}"),
             }
+            node_waker.ring();
             if let Err(error) = publish(changes) {
                 tracing::warn!("cannot publish the log filter: {error}");
             }
