@@ -1,27 +1,25 @@
-//! A volume that is all but full for a long time: two mounts make, write, shorten, rename, link and
-//! delete files in directories of their own and in one that they share, and sync.
+//! A soak test on a nearly full volume: two mounts create, write, truncate, rename, link, delete
+//! and sync files, in private directories and in a shared one.
 //!
 //! ```text
 //! soak [--minutes N] [--seed S]
 //! ```
 //!
-//! The mounts, the volume and the program are told by `MNT0`, `MNT1`, `VOLUME` and `OUTRIDER`, as
-//! `cargo xtask hosted --run` does. In the end everything is deleted, and the volume has to be
-//! nearly as free as it was when it was new; and, when the mounts have left, just as free.
+//! `MNT0`, `MNT1`, `VOLUME` and `OUTRIDER` name the mounts, the volume and the program;
+//! `cargo xtask hosted --run` sets them. At the end everything is deleted. The volume must then
+//! have nearly the free space of a new one, and exactly that after the mounts have left.
 //!
 //! # Invariants
 //!
-//! * Nothing fails but for want of space, or because the other was quicker with the same name; and
-//!   for want of space nothing that needs none: deleting, shortening, syncing.
-//! * A file holds what was written to it, and zeros where it was made longer.
-//! * No thread stands still: each operation ends within [`STANDSTILL`].
-//! * Deleting goes on at a full volume, and all that is deleted is free [`SETTLED`] later.
-//! * The volume is clean when it has settled, and as full as it gets.
-//! * When the mounts have left, everybody has as many blocks as on a new volume of the same size,
-//!   [`RESTED`] later: nothing is freed, lent or quarantined, and runs and nodes are as many. What
-//!   is free and what the next commit has to spare together are the same.
-//!
-//! What this program deliberately doesn't know: how the servers and mounts were started.
+//! * Operations fail only with ENOSPC, or by losing a race for a name. Delete, truncate and sync
+//!   never fail with ENOSPC.
+//! * A file holds what was written to it, and zeros where it was extended.
+//! * Each operation completes within [`STANDSTILL`].
+//! * Deletes work on a full volume, and their space is free within [`SETTLED`].
+//! * `check` is clean both on the full volume and on the emptied one.
+//! * Within [`RESTED`] after the mounts have left, each block category has the count of a new
+//!   volume of the same size: nothing is pending free, lent or quarantined, and runs and nodes
+//!   match. Free blocks and the commit reserve are compared as a sum.
 
 use clap::Parser;
 use outrider_tests::sim::rng::Rng;
@@ -39,19 +37,18 @@ use std::time::{Duration, Instant};
 
 /// Threads that work in each mount.
 const THREADS: u64 = 4;
-/// Longer than this no operation may take.
+/// Timeout of one operation.
 const STANDSTILL: Duration = Duration::from_secs(30);
-/// The time in which all files are deleted.
+/// Time allowed for deleting all files.
 const DELETED: Duration = Duration::from_secs(120);
-/// The time in which what was deleted becomes free.
+/// Time allowed for deleted space to become free.
 const SETTLED: Duration = Duration::from_secs(120);
-/// What of the volume may be missing then: one part in so many. Mounts keep up to twice as many
-/// blocks as they ask for, and blocks for four full transactions.
+/// The fraction (one in this many) of the volume that may still be in use then. Mounts keep up to
+/// twice the blocks that they request, plus blocks for four full transactions.
 const MISSING_PART: u64 = 16;
-/// The time after which nothing is left of deleted files, while there are mounts: they look three
-/// times. And the one after which a volume without mounts is at rest.
+/// Time allowed for deleting all orphans (three scans), and for a volume without mounts to settle.
 const RESTED: Duration = Duration::from_secs(180);
-/// What `check` ends with when too much is written meanwhile.
+/// Exit status of `check` when the volume changes too fast.
 const TOO_BUSY: i32 = 8;
 /// Files are no longer than this.
 const BYTES_MAX: u64 = 60_000;
@@ -61,10 +58,10 @@ const FILES_MAX: usize = 20_000;
 #[derive(Parser)]
 #[command(name = "soak", about = "Works on a full volume for a long time")]
 struct Options {
-    /// How long.
+    /// Duration in minutes.
     #[arg(long, default_value_t = 5.0)]
     minutes: f64,
-    /// What is drawn differs from seed to seed; the times at which things happen always do.
+    /// Seed of the random operations. Timing is never reproducible.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -79,13 +76,13 @@ fn main() -> ExitCode {
     }
 }
 
-fn told(name: &str) -> Result<PathBuf, String> {
+fn env_path(name: &str) -> Result<PathBuf, String> {
     std::env::var_os(name).map(PathBuf::from).ok_or(format!("{name} is not set"))
 }
 
 fn soak(options: &Options) -> Result<(), String> {
-    let mounts = [told("MNT0")?, told("MNT1")?];
-    let (volume, outrider) = (told("VOLUME")?, told("OUTRIDER")?);
+    let mounts = [env_path("MNT0")?, env_path("MNT1")?];
+    let (volume, outrider) = (env_path("VOLUME")?, env_path("OUTRIDER")?);
     let fresh = settled(&mounts[0], 0, Duration::from_secs(3))?;
     println!("fresh: {fresh}");
     let work = Work::new(&mounts, options);
@@ -122,8 +119,7 @@ fn soak(options: &Options) -> Result<(), String> {
     rest(&outrider, &volume)
 }
 
-/// Waits until no inode is left but the root directory: files whose deletion nobody finished are
-/// found by mounts, which look for them once in a while.
+/// Waits until only the root inode is left. Periodic orphan scans finish incomplete deletions.
 fn emptied(outrider: &Path, volume: &Path) -> Result<(), String> {
     let begun = Instant::now();
     loop {
@@ -151,7 +147,7 @@ fn leave(mounts: &[PathBuf; 2]) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until everybody has as many blocks as on a new volume.
+/// Waits until each block category has the count of a new volume.
 fn rest(outrider: &Path, volume: &Path) -> Result<(), String> {
     let shown = |error: io::Error| error.to_string();
     let bytes = fs::metadata(volume).map_err(shown)?.len();
@@ -173,16 +169,16 @@ fn rest(outrider: &Path, volume: &Path) -> Result<(), String> {
             println!("rest: {found}, {:.0} s later", begun.elapsed().as_secs_f64());
             return match found == new {
                 true => Ok(()),
-                false => Err("not everybody has as many blocks as on a new volume".to_owned()),
+                false => Err("block counts differ from those of a new volume".to_owned()),
             };
         }
         if begun.elapsed() > 2 * RESTED {
-            return Err("the volume does not come to rest".to_owned());
+            return Err("the volume does not settle".to_owned());
         }
     }
 }
 
-/// What the checker counts, if the volume is clean. None: too much is written.
+/// The counts of `check`, which must be clean. `None` if the volume is too busy.
 fn counts(outrider: &Path, volume: &Path) -> Result<Option<serde_json::Value>, String> {
     let output = Command::new(outrider).args(["check", "--json"]).arg(volume).output();
     let output = output.map_err(|error| format!("check: {error}"))?;
@@ -196,11 +192,11 @@ fn counts(outrider: &Path, volume: &Path) -> Result<Option<serde_json::Value>, S
     Ok(Some(json["counts"].take()))
 }
 
-/// Who has how many blocks.
+/// Block counts by category.
 struct Holders(BTreeMap<String, u64>);
 
 impl Holders {
-    /// As the checker counts them. None: too much is written.
+    /// The counts of `check`. `None` if the volume is too busy.
     fn of(outrider: &Path, volume: &Path) -> Result<Option<Holders>, String> {
         let Some(counts) = counts(outrider, volume)? else { return Ok(None) };
         let blocks = counts["blocks"].as_object().ok_or("check does not count blocks")?;
@@ -210,7 +206,7 @@ impl Holders {
         Ok(blocks.iter().map(count).collect::<Option<_>>().map(Holders))
     }
 
-    /// Blocks that are free, or will be for a commit.
+    /// Blocks that are free or in the commit reserve.
     fn spare(&self) -> u64 {
         ["free", "reserve"].iter().filter_map(|name| self.0.get(*name)).sum()
     }
@@ -254,9 +250,9 @@ impl Usage {
     }
 }
 
-/// Waits until so many blocks are free, and two looks in a row say the same.
-fn settled(mount: &Path, least: u64, patience: Duration) -> Result<Usage, String> {
-    let end = Instant::now() + patience;
+/// Waits until `least` blocks are free and two successive polls agree.
+fn settled(mount: &Path, least: u64, timeout: Duration) -> Result<Usage, String> {
+    let end = Instant::now() + timeout;
     let mut before = Usage::of(mount)?;
     loop {
         thread::sleep(Duration::from_secs(2));
@@ -288,7 +284,7 @@ fn delete(mounts: &[PathBuf; 2]) -> Result<(), String> {
                 fs::remove_dir_all(mount.join(&name))?;
             }
         }
-        // The kernel passes no syncfs on.
+        // The kernel does not forward syncfs.
         File::open(mount)?.sync_all()
     };
     thread::scope(|scope| {
@@ -306,18 +302,19 @@ struct Work {
     seed: u64,
     begun: Instant,
     end: Instant,
-    /// What has gone wrong first.
+    /// The first failure.
     failure: Mutex<Option<String>>,
     failed: AtomicBool,
-    /// Milliseconds after the beginning at which each thread began what it is at; none: it ended.
+    /// When each thread's current operation started, in milliseconds; `u64::MAX` once it has
+    /// exited.
     at: Vec<AtomicU64>,
     operations: AtomicU64,
     refused: AtomicU64,
     longest_ms: AtomicU64,
-    /// Free blocks of a thousand, as somebody saw a short time ago.
+    /// Free blocks per thousand at the last poll.
     free_share: AtomicU64,
-    /// How often somebody looked, and how often it was at least 95 % full.
-    looks: [AtomicU64; 2],
+    /// Number of polls, and of those that found the volume at least 95 % full.
+    polls: [AtomicU64; 2],
 }
 
 impl Work {
@@ -335,7 +332,7 @@ impl Work {
             refused: AtomicU64::new(0),
             longest_ms: AtomicU64::new(0),
             free_share: AtomicU64::new(1000),
-            looks: [AtomicU64::new(0), AtomicU64::new(0)],
+            polls: [AtomicU64::new(0), AtomicU64::new(0)],
         }
     }
 
@@ -345,10 +342,10 @@ impl Work {
 
     fn fail(&self, what: String) {
         self.failed.store(true, Ordering::Relaxed);
-        self.failure.lock().expect("nobody dies with it").get_or_insert(what);
+        self.failure.lock().expect("not poisoned").get_or_insert(what);
     }
 
-    /// Looks after the threads until all have ended, or one stands still.
+    /// Monitors the threads until all have exited or one hangs.
     fn watch(&self) -> Result<(), String> {
         loop {
             thread::sleep(Duration::from_millis(500));
@@ -356,8 +353,8 @@ impl Work {
                 Ok(usage) => {
                     let share = usage.free * 1000 / usage.blocks.max(1);
                     self.free_share.store(share, Ordering::Relaxed);
-                    self.looks[0].fetch_add(1, Ordering::Relaxed);
-                    self.looks[1].fetch_add(u64::from(share <= 50), Ordering::Relaxed);
+                    self.polls[0].fetch_add(1, Ordering::Relaxed);
+                    self.polls[1].fetch_add(u64::from(share <= 50), Ordering::Relaxed);
                 }
                 Err(error) => self.fail(error),
             }
@@ -369,23 +366,23 @@ impl Work {
             }
             let since = busy.iter().min().copied().unwrap_or(now);
             if now.saturating_sub(since) > STANDSTILL.as_millis() as u64 {
-                // A thread that waits in the kernel can't be waited for.
+                // A thread blocked in the kernel cannot be joined.
                 eprintln!("soak: an operation has not ended for {} ms", now - since);
                 std::process::exit(1);
             }
         }
-        self.failure.lock().expect("nobody dies with it").take().map_or(Ok(()), Err)
+        self.failure.lock().expect("not poisoned").take().map_or(Ok(()), Err)
     }
 
     fn report(&self) {
         println!(
-            "{} operations, {} refused for want of space, the longest took {} ms",
+            "{} operations, {} failed with ENOSPC, the longest took {} ms",
             self.operations.load(Ordering::Relaxed),
             self.refused.load(Ordering::Relaxed),
             self.longest_ms.load(Ordering::Relaxed)
         );
-        let [looks, full] = [0, 1].map(|at| self.looks[at].load(Ordering::Relaxed));
-        println!("at least 95 % full for {} % of the time", full * 100 / looks.max(1));
+        let [polls, full] = [0, 1].map(|at| self.polls[at].load(Ordering::Relaxed));
+        println!("at least 95 % full for {} % of the time", full * 100 / polls.max(1));
     }
 
     /// A thread's work.
@@ -410,7 +407,7 @@ impl Work {
                 Err(Fault::Io(error)) if error.kind() == ErrorKind::StorageFull => {
                     self.refused.fetch_add(1, Ordering::Relaxed);
                 }
-                // Files in the directory of both are renamed and deleted by both.
+                // Both mounts rename and delete files in the shared directory.
                 Err(Fault::Io(error)) if error.kind() == ErrorKind::NotFound => {}
                 Err(Fault::Io(error)) => self.fail(format!("thread {index}: {error}")),
                 Err(Fault::Wrong(what)) => self.fail(format!("thread {index}: {what}")),
@@ -422,7 +419,7 @@ impl Work {
     }
 }
 
-/// What a step may end with.
+/// The failure of a step.
 enum Fault {
     Io(io::Error),
     Wrong(String),
@@ -449,7 +446,7 @@ struct Worker {
     files: Vec<Made>,
 }
 
-/// What must work on a volume that is full.
+/// Treats ENOSPC as a violation.
 fn needs_no_space(what: &str, done: io::Result<()>) -> Result<(), Fault> {
     match done {
         Err(error) if error.kind() == ErrorKind::StorageFull => {
@@ -460,7 +457,7 @@ fn needs_no_space(what: &str, done: io::Result<()>) -> Result<(), Fault> {
 }
 
 impl Worker {
-    /// Does something: on a full volume deleting is likelier than making.
+    /// Runs a random operation. On a full volume deletes are likelier than creates.
     fn step(&mut self, free_share: u64) -> Result<(), Fault> {
         let make = match free_share {
             0..10 => 30,
@@ -515,7 +512,7 @@ impl Worker {
         let byte = 1 + self.rng.below(255) as u8;
         let len = self.rng.below(40_000) as usize;
         let file = OpenOptions::new().write(true).create_new(true).open(&path)?;
-        // What could not be written is not there, or is there in part.
+        // After a failed write the file is empty or partly written.
         self.files.push(Made { path, byte });
         Ok(file.write_all_at(&vec![byte; len], 0)?)
     }
@@ -573,7 +570,7 @@ impl Worker {
         }
     }
 
-    /// What a backup does now and then.
+    /// Syncs a file that is open for reading, as a backup might.
     fn mark(&mut self, at: usize) -> Result<(), Fault> {
         needs_no_space("sync", File::open(&self.files[at].path)?.sync_all())
     }

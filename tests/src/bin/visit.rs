@@ -1,20 +1,17 @@
-//! A client that stays for one question, over a real network: it greets the server as a mount, asks
-//! how full the volume is, and says farewell.
+//! A one-request client on a real network: it greets the server as a mount, requests the volume's
+//! usage, and says farewell.
 //!
 //! ```text
 //! visit [--wait] VOLUME ADDR:PORT SECONDS
 //! ```
 //!
-//! With `--wait` it connects only when a line has come in. It prints `greeted` when its greeting is
-//! answered, and in the end one line of what it was told.
+//! With `--wait` it connects only after reading a line from standard input. It prints `greeted`
+//! when its greeting is answered, and finally one line with the reply.
 //!
 //! # Invariants
 //!
-//! * It ends: with what it was told, or when its time is up. A connection that comes to nothing is
-//!   tried again until then.
-//! * Between two tries it is one client: the same nonce, the same session.
-//!
-//! What this module deliberately doesn't know: who the server is, and where it runs.
+//! * It exits with the reply or at its timeout. Until then it retries failed connections.
+//! * All attempts are the same client, with the same nonce and session.
 
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::format::layout::SUPER_BLKNO;
@@ -39,7 +36,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant as Time};
 
-/// Time for a connection to come to something before another is tried.
+/// Timeout of one connection attempt.
 const TRY: Duration = Duration::from_millis(1500);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -68,14 +65,14 @@ fn run(words: &[String], wait: bool) -> Result<String, String> {
     let usage = || "usage: visit [--wait] VOLUME ADDR:PORT SECONDS".to_owned();
     let [volume, at, seconds] = words else { return Err(usage()) };
     let at: SocketAddr = at.parse().map_err(|_| usage())?;
-    let patience = Duration::from_secs(seconds.parse().map_err(|_| usage())?);
+    let timeout = Duration::from_secs(seconds.parse().map_err(|_| usage())?);
     let volume = read_volume(Path::new(volume))?;
     let mut visitor = Visitor::new(&volume)?;
     if wait {
         let mut line = String::new();
         std::io::stdin().read_line(&mut line).map_err(|error| error.to_string())?;
     }
-    let (term, client, statfs) = visitor.visit(at, patience)?;
+    let (term, client, statfs) = visitor.visit(at, timeout)?;
     let Statfs { blocks, blocks_free, .. } = statfs;
     let (round, id) = (term.round(), client.0);
     Ok(format!("round {round}, client {id}, {blocks} blocks, {blocks_free} free"))
@@ -111,7 +108,7 @@ impl Visitor {
     fn new(volume: &Super) -> Result<Visitor, String> {
         let key = ClusterKey(volume.fields().cluster_key);
         let config = ClientSessionConfig {
-            // It knows the server by its address only.
+            // Only the server's address is known.
             cluster: Cluster { features: 0, ..Cluster::new(volume.fsid(), key) },
             timing: Timing::DEFAULT,
             role: Role::Mount,
@@ -125,7 +122,7 @@ impl Visitor {
             line: LineLimits::MIN,
         };
         let mut measure = Arena::measuring();
-        let full = |_| "the link has no room".to_owned();
+        let full = |_| "the session's arena is too small".to_owned();
         let _ = ClientSession::carve(&mut measure, &limits, config).map_err(full)?;
         let bytes = measure.bytes_used();
         // The process ends with the visit.
@@ -143,13 +140,13 @@ impl Visitor {
     fn visit(
         &mut self,
         at: SocketAddr,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Term, ClientId, Statfs), String> {
-        let deadline = Time::now() + patience;
+        let deadline = Time::now() + timeout;
         let mut last = "no time".to_owned();
         while Time::now() < deadline {
             match self.try_once(at, deadline) {
-                Ok(told) => return Ok(told),
+                Ok(reply) => return Ok(reply),
                 Err(error) => last = error,
             }
             std::thread::sleep(PAUSE);
@@ -157,7 +154,7 @@ impl Visitor {
         Err(format!("{at}: {last}"))
     }
 
-    /// Makes one connection, and goes on as far as it carries.
+    /// Makes one connection, and uses it until the exchange is complete or the connection fails.
     fn try_once(
         &mut self,
         at: SocketAddr,
@@ -171,17 +168,17 @@ impl Visitor {
         self.streams += 1;
         let stream = StreamId(self.streams);
         self.link.connect(self.now(), stream, draw()?);
-        let patience = deadline.min(Time::now() + TRY);
+        let timeout = deadline.min(Time::now() + TRY);
         let mut outcome = Ok(None);
         while matches!(outcome, Ok(None)) {
             outcome = self.turn(&mut tcp, stream);
-            if matches!(outcome, Ok(None)) && Time::now() >= patience && !self.link.is_up() {
+            if matches!(outcome, Ok(None)) && Time::now() >= timeout && !self.link.is_up() {
                 outcome = Err("no answer".into());
             }
         }
         self.link.disconnect();
         while self.link.poll_close().is_some() {}
-        outcome.map(|told| told.expect("the loop has ended"))
+        outcome.map(|reply| reply.expect("the loop has ended"))
     }
 
     fn turn(
@@ -196,7 +193,7 @@ impl Visitor {
                     if self.greeted.replace((term, client)).is_none() {
                         println!("greeted");
                     }
-                    // If it can't be sent again, it was sent, and is sent again by itself.
+                    // If this fails, the request is already in flight and the session resends it.
                     let _ = self.link.request(&ClientRequest::Statfs);
                 }
                 ClientSessionEvent::Message => self.on_message()?,
@@ -229,7 +226,7 @@ impl Visitor {
         }
     }
 
-    /// Takes the message at the head. It holds and uses nothing, and says so.
+    /// Handles the next message. This client reports no locks and no inodes in use.
     fn on_message(&mut self) -> Result<(), String> {
         let (mut answer, mut leave) = (None, false);
         match self.link.head() {
@@ -242,7 +239,7 @@ impl Visitor {
                     ServerRequest::Recall => ClientAnswer::Recall(0),
                     ServerRequest::FileLockTell(_) => ClientAnswer::FileLockTell,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
-                    ServerRequest::Compact(_) => return Err("asked to merge unready".into()),
+                    ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
                 });
             }
             Some(Incoming::Answer(_, Outcome::Done(ServerAnswer::Statfs(statfs)))) => {
@@ -254,7 +251,7 @@ impl Visitor {
         }
         let Some(ticket) = self.link.take(self.now()) else { return Ok(()) };
         match answer {
-            // A session that was renewed meanwhile is asked again.
+            // After a session renewal the server repeats its request.
             Some(answer) => drop(self.link.answer(ticket, &Outcome::Done(answer))),
             None => self.link.recorded(ticket),
         }

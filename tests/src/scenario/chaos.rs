@@ -15,7 +15,7 @@ mod fences;
 use super::server::{self, Manners, Mount, SERVERS, Setting};
 use crate::check::Checker;
 use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, HALF_WAY, LOST};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, leader};
 use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
 use crate::sim::node::Blow;
 use crate::sim::rng::{Chance, Rng};
@@ -314,15 +314,4 @@ impl Workload for Storm {
         }
         Some(EVERY)
     }
-}
-
-/// The leader, if there is one and it is running.
-fn leader(world: &World) -> Option<HostId> {
-    let mut servers = (0..SERVERS).map(HostId);
-    servers.find(|host| {
-        let server = world.guest::<Server<'static>>(*host).filter(|_| world.is_running(*host));
-        server.is_some_and(|server| {
-            server.serving().is_some() && server.voter().may_act(world.clock(*host))
-        })
-    })
 }

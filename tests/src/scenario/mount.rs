@@ -178,7 +178,7 @@ impl Workload for Crowd {
     }
 }
 
-/// The volume, as mkfs makes it, with so many voters and blocks.
+/// The volume, as mkfs makes it, with this many voters and blocks.
 fn recipe(servers: u16, blocks: u64) -> Recipe {
     let mut voters = [None; 7];
     for host in 0..servers {

@@ -16,7 +16,7 @@ mod kernel_cache;
 mod pages;
 
 use crate::check::Violation;
-use crate::scenario::{readers, register, server};
+use crate::scenario::{leader, readers, register, server};
 use crate::sim::faults::Fault;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -458,14 +458,4 @@ fn partition(world: &mut World, mount: HostId, servers: u16, how_long: Duration)
         world.block(server, mount, how_long);
         world.block(mount, server, how_long);
     }
-}
-
-/// The leader, if there is one and it is running.
-fn leader(world: &World) -> Option<HostId> {
-    world.hosts().find(|host| {
-        let server = world.guest::<Server<'static>>(*host).filter(|_| world.is_running(*host));
-        server.is_some_and(|server| {
-            server.serving().is_some() && server.voter().may_act(world.clock(*host))
-        })
-    })
 }

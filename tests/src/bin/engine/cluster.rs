@@ -1,13 +1,9 @@
-//! A server and mounts in one thread, in real time, joined by memory.
+//! A server and a mount in one thread, in real time, connected through memory.
 //!
 //! # Invariants
 //!
-//! * A node is driven as the pump drives it, and only when something has happened to it, it has
-//!   more to do, or it is due.
-//! * The server's time is the processor's in its own calls: neither the device's nor that of
-//!   others.
-//!
-//! What this module deliberately doesn't know: what is measured.
+//! * A node is driven as the pump drives it: only when it has an event, more work, or a due timer.
+//! * The server's time is the CPU time of its own calls, without the device's or the mount's.
 
 use crate::device::{Device, Traffic};
 use crate::measure::processor_time;
@@ -30,9 +26,9 @@ use outrider_tests::sim::rng::Rng;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Nothing takes longer, however large the volume and however busy the machine is.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// Longest rest of the loop when nobody is due.
+/// Timeout of every wait, generous enough for any volume size and load.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+/// The longest sleep of the loop when no node is due.
 const REST: Duration = Duration::from_micros(100);
 
 #[expect(clippy::large_enum_variant, reason = "there are two of them")]
@@ -50,7 +46,7 @@ impl Guest {
     }
 }
 
-/// A node, and what waits for it.
+/// A node and its pending events.
 struct Member {
     // Dropped in this order: what points into the region goes first.
     inbox: VecDeque<Event<'static>>,
@@ -60,7 +56,7 @@ struct Member {
     bytes: usize,
     more: bool,
     traffic: Traffic,
-    /// Time of the processor, of the server only.
+    /// CPU time; measured only for the server.
     busy: Duration,
 }
 
@@ -95,12 +91,12 @@ const SERVER: usize = 0;
 /// Index of the mount.
 const MOUNT: usize = 1;
 
-/// A connection: who has its ends.
+/// The two ends of a connection.
 type Wire = [(usize, StreamId); 2];
 
 /// The nodes and their device.
 pub(crate) struct Cluster {
-    /// The device. Dropped first: its threads may have memory of the members.
+    /// The device. Dropped first, because its threads may use the members' buffers.
     pub(crate) device: Device,
     volume: Super,
     rng: Rng,
@@ -112,7 +108,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A server on this device, elected.
+    /// Starts a server on this device, and waits for its election.
     pub(crate) fn new(device: Device, volume: Super, seed: u64) -> Cluster {
         let mut rng = Rng::new(seed);
         let config = server_config(volume, &mut rng);
@@ -137,7 +133,7 @@ impl Cluster {
         cluster
     }
 
-    /// Mounts the volume with the memory that mounts have by default.
+    /// Mounts the volume with the default memory limits.
     pub(crate) fn mount(&mut self) {
         assert!(self.members.len() == MOUNT, "there is one mount at a time");
         let (mut nonce, mut secret) = ([0; 16], [0; 32]);
@@ -153,7 +149,7 @@ impl Cluster {
             machine: Machine::default(),
             read_only: false,
         };
-        // What is measured is the way to the server's trees.
+        // No journal: the benchmark measures the commit path to the server's trees.
         let limits = MountLimits { journal_blocks: 0, ..MountLimits::DEFAULT };
         let mut measure = Arena::measuring();
         drop(Mount::carve(&mut measure, &limits, &config));
@@ -185,7 +181,7 @@ impl Cluster {
         }
     }
 
-    /// What stands around the mount.
+    /// The mount's platform.
     pub(crate) fn platform(&mut self) -> &mut Platform {
         match &mut self.members[MOUNT].guest {
             Guest::Mount(platform) => platform,
@@ -193,13 +189,13 @@ impl Cluster {
         }
     }
 
-    /// What the server, and the mount, have asked of the device.
+    /// The device traffic of the server and of the mount.
     pub(crate) fn traffic(&self) -> [Traffic; 2] {
         let of = |index: usize| self.members.get(index).map(|member| member.traffic);
         [SERVER, MOUNT].map(|index| of(index).unwrap_or_default())
     }
 
-    /// Time of the processor spent in the server.
+    /// CPU time spent in the server.
     pub(crate) fn server_time(&self) -> Duration {
         self.members[SERVER].busy
     }
@@ -209,13 +205,13 @@ impl Cluster {
         [SERVER, MOUNT].map(|index| self.members.get(index).map_or(0, |member| member.bytes))
     }
 
-    /// Messages the mount has sent to the server, of all kinds but those that keep its lease.
+    /// Requests that the mount has sent, except lease renewals.
     pub(crate) fn requests(&mut self) -> u64 {
         let counters = self.platform().mount.counters();
         counters.lock_messages + counters.transactions + counters.loans
     }
 
-    /// Begins a call; its number.
+    /// Starts a call. Returns its id.
     pub(crate) fn begin(&mut self, op: Op) -> u64 {
         let now = Time { sec: 1_000_000, nsec: 0 };
         let call = Call { user: User::ROOT, now, op, data: Vec::new() };
@@ -230,17 +226,17 @@ impl Cluster {
         self.platform().take(id).expect("it has ended")
     }
 
-    /// Runs for so long.
+    /// Runs for this long.
     pub(crate) fn run_for(&mut self, how_long: Duration) {
         let end = self.now().plus(how_long);
         self.until("time to pass", |cluster| cluster.now() >= end);
     }
 
-    /// Runs until this is so.
+    /// Runs until the condition holds.
     pub(crate) fn until(&mut self, what: &str, mut so: impl FnMut(&mut Cluster) -> bool) {
-        let deadline = self.now().plus(PATIENCE);
+        let deadline = self.now().plus(TIMEOUT);
         while !so(self) {
-            assert!(self.now() < deadline, "no {what} in {PATIENCE:?}: {}", self.describe());
+            assert!(self.now() < deadline, "no {what} in {TIMEOUT:?}: {}", self.describe());
             let mut rest = if self.turn() { Duration::ZERO } else { REST };
             while let Some((index, done)) = self.device.wait(rest) {
                 self.complete(index, done);
@@ -249,7 +245,7 @@ impl Cluster {
         }
     }
 
-    /// What everybody is doing.
+    /// The state of all nodes, for failure messages.
     fn describe(&mut self) -> String {
         let members = self.members.iter().map(|member| match &member.guest {
             Guest::Server(server) => format!("{:?}", server.counters()),
@@ -264,7 +260,7 @@ impl Cluster {
         Instant(u64::try_from(self.start.elapsed().as_nanos()).expect("five centuries"))
     }
 
-    /// Drives everybody once; says whether anything happened.
+    /// Drives each due node once. Returns whether there was any progress.
     fn turn(&mut self) -> bool {
         let mut any = false;
         for index in 0..self.members.len() {
@@ -325,7 +321,7 @@ impl Cluster {
         member.inbox.push_back(Event::Completed(done));
     }
 
-    /// Waits until the device has done everything, whoever has asked.
+    /// Waits until the device has completed all requests.
     fn drain(&mut self) {
         while self.device.is_busy() {
             if let Some((index, done)) = self.device.wait(REST) {
@@ -334,13 +330,13 @@ impl Cluster {
         }
     }
 
-    /// Whether the disk is asked from now on, or the page cache.
+    /// Switches between direct I/O (cold) and the page cache.
     pub(crate) fn set_cold(&mut self, is_cold: bool) {
         self.drain();
         self.device.set_cold(is_cold);
     }
 
-    /// Ends connections of which this end has let go.
+    /// Closes the connections that have an end for which `gone` is true.
     fn hang_up(&mut self, gone: impl Fn((usize, StreamId)) -> bool) {
         let members = &mut self.members;
         self.wires.retain(|wire| {
@@ -351,14 +347,14 @@ impl Cluster {
         });
     }
 
-    /// Moves what there is to send; says whether there was anything.
+    /// Transfers pending bytes. Returns whether there were any.
     fn carry_bytes(&mut self) -> bool {
         let (now, mut any) = (self.now(), false);
         for wire in &self.wires {
             for (from, to) in [(wire[0], wire[1]), (wire[1], wire[0])] {
                 let bytes = self.members[from.0].guest.node().send_bytes(from.1).to_vec();
                 let receiver = &mut self.members[to.0];
-                // It hears of the connection first.
+                // The receiver must handle the connection event first.
                 if bytes.is_empty() || !receiver.inbox.is_empty() {
                     continue;
                 }
@@ -382,7 +378,7 @@ impl Cluster {
     }
 }
 
-/// The clock that a member's time is told by: it is not cheap to ask, so only the server has one.
+/// The clock for a member's CPU time. Reading it is expensive, so only the server has one.
 fn clock_of(index: usize) -> Duration {
     if index == SERVER { processor_time() } else { Duration::ZERO }
 }

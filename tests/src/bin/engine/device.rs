@@ -1,18 +1,13 @@
-//! The benchmark's device: a sparse file that counts what is asked of it.
+//! The benchmark's device: a sparse file that counts requests.
 //!
 //! # Invariants
 //!
-//! * Nothing fails, and a flush moves nothing: what is measured is what a node asks of a device,
-//!   not a device.
-//! * As long as it is warm, everything goes through the page cache, and a request is done when it
-//!   has been submitted.
-//! * As long as it is cold, everything goes past the page cache, of which a small volume would have
-//!   everything and a large one little. Then the disk is asked by several threads, so that nobody's
-//!   read waits until what others have asked before is done.
-//! * Whose memory a thread has is still there: the cluster waits for all that is under way before
-//!   it lets go of a member, and so does the device when it is dropped.
-//!
-//! What this module deliberately doesn't know: who asks.
+//! * No request fails, and a flush does nothing: the benchmark measures a node's I/O, not a device.
+//! * In warm mode all I/O uses the page cache and completes on submission.
+//! * In cold mode all I/O bypasses the page cache, which would favour small volumes. Several
+//!   threads issue it, so a read does not queue behind earlier requests.
+//! * Buffers outlive their requests: the cluster drains the device before it drops a member, and so
+//!   does the device's `drop`.
 
 use outrider_core::format::block::Magic;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion};
@@ -26,11 +21,11 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Requests that the disk is asked for at a time.
+/// Queue depth in cold mode.
 const QUEUE: usize = 16;
 
-/// Kinds of blocks that are read, told by their headers; the last is all that is no metadata
-/// of the trees: a mount reads the voters' blocks when it looks for a server.
+/// Kinds of blocks read, by their headers. The last covers everything outside the trees, such as
+/// the quorum blocks that a mount reads to find a server.
 pub(crate) const KINDS: [(&str, Option<Magic>); 5] = [
     ("manifest", Some(Magic::Btree)),
     ("filter", Some(Magic::RunFilter)),
@@ -39,7 +34,7 @@ pub(crate) const KINDS: [(&str, Option<Magic>); 5] = [
     ("other", None),
 ];
 
-/// What was asked of the device.
+/// Request counts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traffic {
     /// Blocks read, of each kind.
@@ -51,12 +46,12 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// All blocks read of the trees.
+    /// Blocks read from the trees.
     pub(crate) fn read(&self) -> u64 {
         self.reads[..KINDS.len() - 1].iter().sum()
     }
 
-    /// Counts what was done.
+    /// Counts a completed request.
     pub(crate) fn count(&mut self, op: &BlockOp<'_>) {
         match op {
             BlockOp::Read(_, block) => self.reads[kind(block)] += 1,
@@ -83,15 +78,15 @@ impl Sub for Traffic {
     }
 }
 
-/// Who has asked: the index of a member.
+/// The index of the member that submitted a request.
 type Asker = usize;
 type Asked = (Asker, BlockRequest<'static>);
 type Done = (Asker, Completion<'static>);
 
-/// The device. Its file goes with it.
+/// The device. Dropping it removes its file.
 pub(crate) struct Device {
     file: File,
-    /// The same, past the page cache.
+    /// The same file, opened with `O_DIRECT`.
     disk: Arc<File>,
     is_cold: bool,
     queue: Sender<Asked>,
@@ -122,20 +117,20 @@ impl Device {
         self.blocks
     }
 
-    /// Whether the disk is asked from now on, or the page cache. Nothing may be under way.
+    /// Switches between direct I/O (cold) and the page cache. No request may be in flight.
     pub(crate) fn set_cold(&mut self, is_cold: bool) {
-        assert!(!self.is_busy(), "two ways to one block");
+        assert!(!self.is_busy(), "requests are in flight");
         self.file.sync_data().expect("there is room for the volume");
         self.is_cold = is_cold;
     }
 
-    /// Does what is asked, and counts it.
+    /// Executes a request synchronously, and counts it.
     pub(crate) fn carry_out(&self, op: &mut BlockOp<'_>, traffic: &mut Traffic) {
         ask(self.way(), op);
         traffic.count(op);
     }
 
-    /// Takes a request; its completion, if it is done at once.
+    /// Submits a request. Returns its completion if it completes at once.
     pub(crate) fn submit(
         &mut self,
         asker: Asker,
@@ -149,7 +144,7 @@ impl Device {
         None
     }
 
-    /// The next completion of what wasn't done at once, if there is one within this time.
+    /// Waits up to `how_long` for the next completion.
     pub(crate) fn wait(&mut self, how_long: Duration) -> Option<Done> {
         if !self.is_busy() {
             std::thread::sleep(how_long);
@@ -165,7 +160,7 @@ impl Device {
         self.in_flight > 0
     }
 
-    /// Reads a block for whoever wants to know what is there.
+    /// Reads a block without counting it.
     pub(crate) fn read(&self, blkno: BlockNo, block: &mut Block) {
         ask(self.way(), &mut BlockOp::Read(blkno, block));
     }
@@ -177,16 +172,16 @@ impl Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        // The threads may still have memory of those who have asked.
+        // The threads may still use the submitters' buffers.
         while self.is_busy() {
             let _ = self.wait(Duration::from_secs(1));
         }
-        // A file left behind is seen, and hurts nobody.
+        // A leftover file is harmless.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Threads that ask the disk, until the device is gone.
+/// Starts the I/O threads, which exit when the device is dropped.
 fn start_threads(disk: &Arc<File>) -> (Sender<Asked>, Receiver<Done>) {
     let ((queue, asked), (finished, done)) = (channel(), channel());
     let asked = Arc::new(Mutex::new(asked));

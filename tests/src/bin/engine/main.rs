@@ -1,21 +1,20 @@
-//! The benchmark `engine`: what the metadata engine asks of a device, of the server and of memory,
-//! at as many inodes as are asked for, and at each power of ten from 10^5 on that is less.
+//! The benchmark `engine`: the metadata engine's cost in I/O, server CPU time and memory. It runs
+//! at the requested number of inodes, and at each smaller power of ten from 10^5.
 //!
 //! ```text
 //! engine [--inodes N] [--alone] [--dir DIR] [--seed SEED] [--reads | --creates]
 //! ```
 //!
 //! A server and a mount of the default size run in one thread, in real time, on a sparse file in
-//! `DIR`. Everything goes through the core: a volume is made, filled by creates in random order of
-//! names and directories, and measured. See [`measure`] for how, and [`table`] for what is wanted.
+//! `DIR`. Everything goes through the core: a volume is formatted, filled by creates with random
+//! names and directories, and measured. See [`measure`] for the method, and [`table`] for the
+//! output.
 //!
-//! With `--reads`, only what a mount reads for an inode, in a tree that is written at once in the
-//! shape that merging leaves: seconds instead of a quarter of an hour for 10^7 inodes, of a
-//! processor of its own. See [`prebuilt_tree`].
+//! `--reads` measures only the reads for an inode, in a prebuilt tree with the shape that
+//! compaction leaves. For 10^7 inodes that takes seconds instead of a quarter of an hour on a
+//! dedicated core. See [`prebuilt_tree`].
 //!
-//! With `--creates`, only how fast files are created.
-//!
-//! Nothing is asserted: a number that is worse than it should be is for people to see.
+//! `--creates` measures only the create rate. Nothing is asserted.
 
 mod cluster;
 mod device;
@@ -31,31 +30,32 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The number that others are compared with.
+/// The baseline size.
 const INODES_FEW: u64 = 100_000;
-/// More than this takes long.
+/// The largest size allowed, because larger ones take too long.
 const INODES_MANY: u64 = 10_000_000;
 
-/// What the metadata engine costs.
+/// Measures the cost of the metadata engine.
 #[derive(Parser)]
 #[command(name = "engine")]
 struct Options {
-    /// How many inodes, beside 100000, and 1000000 if that is less; at most 10000000.
+    /// Number of inodes, at most 10000000. 100000 and 1000000 are also measured if they are
+    /// smaller.
     #[arg(long, default_value_t = 1_000_000)]
     inodes: u64,
-    /// Only so many inodes, and no others beside them.
+    /// Measure only the given number of inodes.
     #[arg(long)]
     alone: bool,
-    /// Where the volume's file goes.
+    /// Directory for the volume's file.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// What names, directories and samples are drawn from.
+    /// Seed for names, directories and samples.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Only reads, in a tree built at once.
+    /// Measure only reads, in a prebuilt tree.
     #[arg(long, conflicts_with = "creates")]
     reads: bool,
-    /// Only creates.
+    /// Measure only creates.
     #[arg(long)]
     creates: bool,
 }
@@ -63,7 +63,7 @@ struct Options {
 fn main() -> ExitCode {
     let options = Options::parse();
     if !(1..=INODES_MANY).contains(&options.inodes) {
-        eprintln!("engine: from 1 to {INODES_MANY} inodes can be asked for");
+        eprintln!("engine: --inodes must be between 1 and {INODES_MANY}");
         return ExitCode::FAILURE;
     }
     let mut sizes = vec![options.inodes];
@@ -92,7 +92,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Measures at one size, and before and after that how fast creates are in a small volume.
+/// Measures one size, and the create rate of a small volume before and after it.
 fn beside_small(options: &Options, inodes: u64) -> io::Result<Figures> {
     let pace = |inodes| measure::pace(&options.dir, inodes, options.seed);
     let before = pace(INODES_FEW)?;

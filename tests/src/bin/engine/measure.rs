@@ -1,23 +1,20 @@
 //! The measurements, in this order:
 //!
-//! 1. A new volume is filled, and left alone until nothing is to be merged: what was written, and
-//!    what is live of it.
-//! 2. Transactions of a thousand changes to random inodes each, until level 0 has one run less than
-//!    makes a merge begin: the worst that a reader finds at rest.
-//! 3. New mounts rest until they have read ahead. Then each reads the attributes of one random
+//! 1. A new volume is filled, and idles until no compaction is due: bytes written, and live bytes.
+//! 2. Transactions of 1,000 random inode changes fill level 0 to one run below the compaction
+//!    trigger, the worst case for a reader of an idle volume.
+//! 3. New mounts idle until their readahead is done. Then each reads the attributes of one random
 //!    inode.
-//! 4. A mount reads those of many random inodes; those reads count that the device was asked for.
-//!    Those for which the mount had the lock are timed apart.
-//! 5. It creates files until a merge begins, and reads as before until nothing is to be merged;
-//!    and so on, until there are as many reads.
-//! 6. Directories full of files are created, one after the other.
-//! 7. Files are created and made durable one by one, and by sixteen writers at a time; before each,
-//!    what is to be merged is merged.
+//! 4. One mount reads the attributes of many random inodes. Only reads that reach the device count.
+//!    Those for which the mount already had the lock are timed separately.
+//! 5. It creates files until a compaction starts, and reads as before until none is due. This
+//!    repeats until there are as many samples.
+//! 6. Directories are filled with files, one after the other.
+//! 7. Files are created and synced by one writer, then by sixteen. Due compactions finish before
+//!    each of the two.
 //!
-//! A machine that is shared is fast now and slow a minute later, and a large volume takes minutes.
-//! So what its creates are held against is measured anew before and after it: see [`pace`].
-//!
-//! What this module deliberately doesn't know: what is good.
+//! The speed of a shared machine varies, and a large volume takes minutes. The baseline create rate
+//! is therefore measured both before and after it: see [`pace`].
 
 use crate::cluster::Cluster;
 use crate::device::{Device, KINDS, Traffic};
@@ -39,31 +36,31 @@ use std::time::{Duration, Instant};
 const ROOT: Ino = Ino(1);
 /// Directories that the files are in.
 const DIRS: u64 = 32;
-/// Creates under way at a time.
+/// Creates in flight.
 const DEPTH: usize = 64;
-/// Creates are told of in so many parts.
+/// Progress is reported in this many parts.
 const PARTS: u64 = 10;
-/// The last part counts, or those that are at least so many creates.
+/// The rate is taken over the last part, or over at least this many creates.
 const RATED: u64 = 50_000;
 /// Directories that are unpacked, and files of each.
 const UNPACKED: u64 = 100;
 const UNPACKED_EACH: u64 = 1000;
-/// Inodes of all that were made, from which those are drawn that are read and changed.
+/// Size of the sample of inodes from which reads and changes are drawn.
 const KNOWN: usize = 1 << 17;
 /// Inodes changed by one of the transactions that fill level 0.
 const CHANGED: usize = 1000;
 /// Mounts that read one inode each.
 const FRESH: u32 = 16;
-/// In this time a mount has read ahead.
+/// Time for a new mount's readahead.
 const READ_AHEAD: Duration = Duration::from_millis(200);
-/// Inodes that one mount reads before it is measured: what it keeps is what it will keep then.
+/// Inodes read to warm up a mount's cache.
 const BEFORE: usize = 12_000;
 /// Inodes that one mount reads.
 const SAMPLES: usize = 4000;
-/// Files that are created before it is looked whether a merge has begun: so few that most of it is
-/// still to be done then, however much of the time a large volume merges.
+/// Files created between checks for a started compaction. Few enough that most of the compaction is
+/// still ahead, even on a large volume.
 const BURST: u64 = 500;
-/// Durable creates of each writer: enough for merging to be what it is in the long run.
+/// Synced creates of each writer: enough for compaction to reach a steady state.
 const DURABLE: u64 = 1000;
 /// Writers at a time.
 pub(crate) const WRITERS: u64 = 16;
@@ -71,41 +68,41 @@ pub(crate) const WRITERS: u64 = 16;
 /// Reads from the device for one inode.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Cold {
-    /// Those that read anything of the trees.
+    /// Samples that read any tree block.
     pub(crate) count: u64,
     /// Blocks read by all of these, of each kind.
     pub(crate) reads: [u64; KINDS.len()],
-    /// The most that one of them read, of each kind.
+    /// The most blocks of each kind read by one sample.
     pub(crate) most_of: [u64; KINDS.len()],
-    /// The most that one of them read of the trees.
+    /// The most tree blocks read by one sample.
     pub(crate) most: u64,
     /// Their median time.
     pub(crate) median: Duration,
-    /// One in a hundred took longer.
+    /// Their 99th percentile.
     pub(crate) slow: Duration,
 }
 
-/// Small transactions that somebody waits for.
+/// The cost of small synchronous transactions.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Durable {
     /// Files made durable.
     pub(crate) files: u64,
     /// Transactions that it took.
     pub(crate) transactions: u64,
-    /// Bytes written, merging apart.
+    /// Bytes written, without compaction.
     pub(crate) bytes: u64,
-    /// Bytes written by merges meanwhile, and how many these were.
+    /// Bytes written by compactions meanwhile, and their number.
     pub(crate) merge_bytes: u64,
     pub(crate) merges: u64,
     /// Flushes.
     pub(crate) flushes: u64,
     /// Requests to the server.
     pub(crate) requests: u64,
-    /// Median time of the processor in the server for one file, or one from each writer.
+    /// Median server CPU time for one file from each writer.
     pub(crate) server: Duration,
 }
 
-/// Creates in a second of the processor, which both nodes share.
+/// Creates per CPU second, which both nodes share.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Pace {
     /// The last ones, in random order.
@@ -123,21 +120,21 @@ pub(crate) struct Figures {
     pub(crate) items: u64,
     /// Bytes of their keys and values.
     pub(crate) live_bytes: u64,
-    /// Bytes written until then, by the server and by the mount, merging apart.
+    /// Bytes written by the server and by the mount, without compaction.
     pub(crate) written: [u64; 2],
-    /// Bytes written by merges.
+    /// Bytes written by compactions.
     pub(crate) merge_bytes: u64,
-    /// How many merges that were.
+    /// Number of compactions.
     pub(crate) merges: u64,
     /// Transactions of the mount until then.
     pub(crate) transactions: u64,
     /// Bytes of all runs.
     pub(crate) run_bytes: u64,
-    /// Bytes that are not free any more.
+    /// Bytes in use.
     pub(crate) space_bytes: u64,
-    /// How fast creates are.
+    /// The create rate.
     pub(crate) pace: Pace,
-    /// How fast they were in a small volume, before and after.
+    /// The create rate in a small volume, before and after.
     pub(crate) small: [Pace; 2],
     /// How long it took to fill the volume.
     pub(crate) filled_in: Duration,
@@ -145,17 +142,17 @@ pub(crate) struct Figures {
     pub(crate) levels: [u64; 5],
     /// Blocks from the manifest's root to a leaf.
     pub(crate) manifest_height: u8,
-    /// Reads by new mounts before anybody asks.
+    /// Readahead of new mounts.
     pub(crate) ahead: Cold,
-    /// Reads for the first inode that they are asked for.
+    /// Reads for a new mount's first inode.
     pub(crate) fresh: Cold,
     /// Reads by a mount in use.
     pub(crate) used: Cold,
     /// Those of them for which it had the lock.
     pub(crate) locked: Cold,
-    /// All of them, while runs are merged.
+    /// Reads during compactions.
     pub(crate) merging: Cold,
-    /// Time of the processor in the server for a message about a lock.
+    /// Server CPU time per lock message.
     pub(crate) grant: Duration,
     /// Durable files of one writer.
     pub(crate) one: Durable,
@@ -163,7 +160,7 @@ pub(crate) struct Figures {
     pub(crate) many: Durable,
     /// Bytes that the server and the mount were carved from.
     pub(crate) memory: [usize; 2],
-    /// The most memory of this process so far, in KiB.
+    /// Peak memory of this process, in KiB.
     pub(crate) peak_kib: u64,
 }
 
@@ -189,7 +186,7 @@ struct Bench {
     cluster: Cluster,
     volume: Super,
     rng: Rng,
-    /// Each of those that were made is among these with the same probability.
+    /// A uniform sample of the created inodes.
     known: Vec<Ino>,
     made: u64,
     names: u64,
@@ -199,7 +196,7 @@ impl Bench {
     fn new(dir: &Path, inodes: u64, seed: u64) -> io::Result<Bench> {
         let mut device = Device::create(dir, (1 << 18) + inodes * 3 / 8)?;
         let volume = format(&mut device);
-        // Best effort: without it, the most memory is that of all sizes until then.
+        // Best effort: without the reset, the peak covers all earlier sizes too.
         let _ = std::fs::write("/proc/self/clear_refs", "5");
         Ok(Bench {
             cluster: Cluster::new(device, volume, seed),
@@ -260,7 +257,7 @@ impl Bench {
         figures
     }
 
-    /// A name that no file has: all of one length, in no order.
+    /// A new name. Names have a fixed length and random order.
     fn name(&mut self) -> NameBuf {
         self.names += 1;
         // Odd multipliers and shifts keep different numbers different.
@@ -279,8 +276,7 @@ impl Bench {
         (0..DIRS).map(|_| self.make_dir()).collect()
     }
 
-    /// Creates so many files in any of these directories; answers how many the last ones were in a
-    /// second of the processor.
+    /// Creates files in random directories. Returns the final rate, per CPU second.
     fn fill(&mut self, dirs: &[Ino], inodes: u64) -> f64 {
         let part = inodes.div_ceil(PARTS);
         let (mut rated, mut time) = (0, Duration::ZERO);
@@ -296,8 +292,8 @@ impl Bench {
         rated as f64 / time.as_secs_f64()
     }
 
-    /// Creates files as whoever unpacks an archive does, one directory full after the other;
-    /// answers how many in a second of the processor.
+    /// Fills one directory after the other, like unpacking an archive. Returns creates per CPU
+    /// second.
     fn unpack(&mut self) -> f64 {
         let start = processor_time();
         for _ in 0..UNPACKED {
@@ -307,18 +303,18 @@ impl Bench {
         (UNPACKED * UNPACKED_EACH) as f64 / (processor_time() - start).as_secs_f64()
     }
 
-    /// Creates so many files, each in a random one of these directories.
+    /// Creates this many files, each in a random one of these directories.
     fn create(&mut self, dirs: &[Ino], count: u64) {
-        let (mut begun, mut under_way) = (0, VecDeque::new());
-        while begun < count || !under_way.is_empty() {
-            while begun < count && under_way.len() < DEPTH {
+        let (mut begun, mut in_flight) = (0, VecDeque::new());
+        while begun < count || !in_flight.is_empty() {
+            while begun < count && in_flight.len() < DEPTH {
                 begun += 1;
                 let dir = *self.rng.pick(dirs).expect("there are some");
                 let (name, node) = (self.name(), NewNode::Regular);
                 let op = Op::Mknod { dir, name, mode: MODE, node };
-                under_way.push_back(self.cluster.begin(op));
+                in_flight.push_back(self.cluster.begin(op));
             }
-            let Some(first) = under_way.pop_front() else { break };
+            let Some(first) = in_flight.pop_front() else { break };
             self.cluster.until("a create", |cluster| cluster.platform().has_ended(first));
             let done = self.cluster.platform().take(first).expect("it has ended");
             let ino = entry(&done.expect("nothing fails"));
@@ -327,7 +323,7 @@ impl Bench {
         }
     }
 
-    /// Says how far it is.
+    /// Prints progress.
     fn tell(&self, made: u64, what: &str) {
         let written: u64 = self.cluster.traffic().iter().map(Traffic::bytes_written).sum();
         eprintln!(
@@ -337,7 +333,7 @@ impl Bench {
         );
     }
 
-    /// Keeps an inode in mind, or one of those before it (reservoir sampling: Vitter, 1985).
+    /// Adds an inode to the sample (reservoir sampling: Vitter, 1985).
     fn know(&mut self, ino: Ino) {
         self.made += 1;
         if self.known.len() < KNOWN {
@@ -352,11 +348,11 @@ impl Bench {
     fn forget(&mut self, ino: Ino) {
         let id = self.cluster.begin(Op::Forget { ino, lookups: 1 });
         self.cluster.until("a forget", |cluster| cluster.platform().has_ended(id));
-        // It has no answer.
+        // FORGET has no reply.
         let _ = self.cluster.platform().take(id);
     }
 
-    /// Waits until everything is durable, and nothing is to be merged.
+    /// Waits until everything is durable and no compaction is due.
     fn settle(&mut self) {
         loop {
             self.cluster.until("rest", |cluster| {
@@ -371,7 +367,7 @@ impl Bench {
         }
     }
 
-    /// Fills level 0 up to one run less than makes a merge begin, with runs all over the inodes.
+    /// Fills level 0 to one run below the compaction trigger, with runs that span all inodes.
     fn crowd_level_0(&mut self) {
         self.cluster.mount();
         while self.levels()[0] + 1 < Policy::STANDARD.level_0_runs {
@@ -397,7 +393,7 @@ impl Bench {
         *self.rng.pick(&self.known).expect("there are some")
     }
 
-    /// What some new mounts read before anybody asks, and then for one inode each.
+    /// The readahead of new mounts, and their reads for a first inode.
     fn read_fresh(&mut self) -> [Cold; 2] {
         let (mut ahead, mut reads) = (Vec::new(), Vec::new());
         for _ in 0..FRESH {
@@ -411,7 +407,7 @@ impl Bench {
         [cold(ahead), cold(reads)]
     }
 
-    /// Reads of so many inodes, and those of them for which no lock had to be asked for.
+    /// Reads `count` inodes. Returns all samples, and those that needed no lock request.
     fn read_many(&mut self, count: usize) -> [Cold; 2] {
         let (mut all, mut locked) = (Vec::new(), Vec::new());
         for _ in 0..count {
@@ -425,7 +421,7 @@ impl Bench {
         [cold(all), cold(locked)]
     }
 
-    /// Reads while there is something to be merged.
+    /// Reads during compactions.
     fn read_beside_merges(&mut self, dirs: &[Ino]) -> Cold {
         let mut reads = Vec::new();
         while reads.len() < SAMPLES {
@@ -437,14 +433,14 @@ impl Bench {
         cold(reads)
     }
 
-    /// Whether runs are being merged, or are to be.
+    /// Whether a compaction is running or due.
     fn is_merging(&mut self) -> bool {
         let done = self.cluster.platform().mount.counters().compaction;
-        let under_way = done.begun > done.done + done.failed + done.dropped;
-        under_way || Policy::STANDARD.is_due(&level_runs(&self.cluster))
+        let in_flight = done.begun > done.done + done.failed + done.dropped;
+        in_flight || Policy::STANDARD.is_due(&level_runs(&self.cluster))
     }
 
-    /// Reads the attributes of a random inode: what the mount read for that, and how long it took.
+    /// Reads the attributes of a random inode. Returns the mount's I/O and the latency.
     fn read_one(&mut self) -> (Traffic, Duration) {
         let ino = self.random_ino();
         let [_, before] = self.cluster.traffic();
@@ -455,10 +451,10 @@ impl Bench {
         (after - before, took)
     }
 
-    /// Creates files and makes each durable, with so many writers at a time.
+    /// Creates files and makes each durable, with this many writers at a time.
     fn make_durable(&mut self, dirs: &[Ino], writers: u64) -> Durable {
         self.settle();
-        // What is asked once for each directory is not what a transaction asks.
+        // Warms up, to exclude the requests made once for each directory.
         for _ in 0..3 {
             self.durable_round(dirs, writers);
         }
@@ -521,7 +517,7 @@ impl Bench {
         taken.map(|done| done.expect("it has ended").expect("nothing fails")).collect()
     }
 
-    /// Bytes written by merges, by the server and by the mount.
+    /// Bytes written by local and by remote compactions.
     fn merge_bytes(&mut self) -> [u64; 2] {
         let server = self.cluster.server().counters().merging.blocks;
         let mount = self.cluster.platform().mount.counters().compaction.blocks;
@@ -562,7 +558,7 @@ fn level_runs(cluster: &Cluster) -> [u64; outrider_core::format::root::LEVELS] {
     root.fields().level_runs.map(|runs| runs.get())
 }
 
-/// Those that read anything of the trees.
+/// Summarizes the samples that read any tree block.
 pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> Cold {
     let read: Vec<_> = all.into_iter().filter(|(traffic, _)| traffic.read() > 0).collect();
     let mut times: Vec<Duration> = read.iter().map(|(_, took)| *took).collect();
@@ -578,14 +574,13 @@ pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> Cold {
     }
 }
 
-/// Time of the processor that this thread has had: on a busy machine, the only one that means
-/// something.
+/// This thread's CPU time, which is meaningful on a busy machine too.
 pub(crate) fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// The most memory this process had so far.
+/// Peak memory of this process.
 fn peak_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

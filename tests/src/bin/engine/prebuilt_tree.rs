@@ -1,14 +1,12 @@
-//! A tree of runs with the shape that merging leaves behind, built at once: filling a volume of
-//! 10^7 inodes by creates takes hours, and reads only ask for the shape.
+//! A tree of runs built directly in the shape that compaction leaves. Filling a volume with 10^7
+//! creates takes hours, and read costs depend only on the shape.
 //!
-//! * Each level from 1 on is full, up to the last. An inode's items are all in one of them, drawn
-//!   at random, so that the runs of each level go over all inodes.
-//! * Level 0 has one run less than makes a merge begin, each with new versions of a thousand inodes
-//!   from everywhere.
-//! * Of runs that hold no inodes, but names and indices, there are the manifest's entries and
-//!   filters that deny everything.
-//!
-//! What this module deliberately doesn't know: who reads it.
+//! * Each level from 1 on is full, except the last. All items of an inode are in one random level,
+//!   so the runs of each level span all inodes.
+//! * Level 0 is one run below the compaction trigger. Each of its runs has new versions of 1,000
+//!   random inodes.
+//! * Runs that hold only names and indices are represented by manifest entries and by filters that
+//!   reject every key.
 
 use crate::device::{Device, Traffic};
 use outrider_core::arena::Arena;
@@ -38,11 +36,11 @@ const FIRST_INO: u64 = 64;
 const CHANGED: u64 = 1000;
 /// The inode, and the link back to its name of 16 bytes.
 const VALUES: [&[u8]; 2] = [&[7; 144], &[7; 41]];
-/// Of so many bytes of an inode's six items ...
+/// Bytes of an inode's six items.
 const BYTES: u64 = 453;
-/// ... so many are of those two ...
+/// The part of [`BYTES`] in the two items of [`VALUES`].
 const BYTES_OF_INODE: u64 = 247;
-/// ... and so many of those in indices.
+/// The part of [`BYTES`] in indices.
 const BYTES_OF_INDEX: u64 = 62;
 /// Bytes of such items in a segment.
 const SEGMENT_BYTES: u64 = 1_000_000;
@@ -52,8 +50,8 @@ const PER_NODE: [usize; 2] = [9, 40];
 const FILTERS: u16 = 5;
 const SEQ: u64 = 5;
 
-/// A tree.
-pub(crate) struct Tall {
+/// A prebuilt tree.
+pub(crate) struct PrebuiltTree {
     /// Its manifest.
     pub(crate) root: ManifestRoot,
     /// Runs of each level.
@@ -61,15 +59,20 @@ pub(crate) struct Tall {
     inodes: u64,
 }
 
-impl Tall {
+impl PrebuiltTree {
     /// An inode of it.
     pub(crate) fn random_ino(&self, rng: &mut Rng) -> Ino {
         Ino(FIRST_INO + rng.below(self.inodes))
     }
 }
 
-/// Builds a tree of so many inodes.
-pub(crate) fn build(device: &mut Device, volume: &Super, inodes: u64, rng: &mut Rng) -> Tall {
+/// Builds a tree of this many inodes.
+pub(crate) fn build(
+    device: &mut Device,
+    volume: &Super,
+    inodes: u64,
+    rng: &mut Rng,
+) -> PrebuiltTree {
     let mut measure = Arena::measuring();
     drop(BuildSpace::carve(&mut measure));
     let mut region = Region::new(measure.bytes_used());
@@ -96,7 +99,7 @@ pub(crate) fn build(device: &mut Device, volume: &Super, inodes: u64, rng: &mut 
     builder.runs.iter().for_each(|run| levels[usize::from(run.level)] += 1);
     drop(builder);
     drop(lease);
-    Tall { root, levels, inodes }
+    PrebuiltTree { root, levels, inodes }
 }
 
 /// Runs of the levels from 1 on.
@@ -110,7 +113,7 @@ fn quotas(mut runs: u64) -> Vec<u64> {
     quotas
 }
 
-/// Which level has this inode, if these are the levels' runs.
+/// The level that holds this inode, given each level's run count.
 fn level_of(ino: u64, quotas: &[u64]) -> usize {
     let mixed = ino.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut at = (mixed ^ mixed >> 29) % quotas.iter().sum::<u64>();
@@ -127,7 +130,7 @@ fn level_of(ino: u64, quotas: &[u64]) -> usize {
 struct Builder<'a> {
     device: &'a mut Device,
     volume: &'a Super,
-    /// The first block that nothing has.
+    /// The first unallocated block.
     blkno: u64,
     /// The last run's number.
     number: u64,
@@ -173,7 +176,7 @@ impl Builder<'_> {
         self.add_entries(level, of_names, |at| Key::readdir(Ino(2), at));
     }
 
-    /// Adds runs of which nobody will read more than the filter.
+    /// Adds runs of which only the filter will be read.
     fn add_entries(&mut self, level: u8, count: u64, key: impl Fn(u64) -> Key) {
         for at in 0..count {
             let mut entry = ManifestEntry::new_zeroed();
@@ -196,7 +199,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Room and a number for a run.
+    /// Allocates an extent and a number for a run.
     fn take(&mut self) -> Extent {
         let start = BlockNo(self.blkno);
         self.blkno += SEGMENT_BLOCKS;
@@ -205,11 +208,11 @@ impl Builder<'_> {
     }
 
     fn fresh(&mut self) -> &'static mut Block {
-        // The pool keeps what it has; the process ends soon.
+        // The blocks are leaked; the process exits soon.
         self.pool.pop().unwrap_or_else(|| Box::leak(Box::new(Block::ZERO)))
     }
 
-    /// Adds runs of these items, with about so many in each.
+    /// Adds runs of these items, with about this many in each.
     fn add_runs(&mut self, level: u8, order: u64, per_run: u64, items: impl Iterator<Item = Item>) {
         let mut run: Option<RunBuilder<'static>> = None;
         for (key, value) in items {

@@ -1,12 +1,8 @@
-//! What of a mount reads: its reader and its item cache, with the memory that mounts have by
-//! default, and nothing else.
-//!
-//! What this module deliberately doesn't know: servers, locks that anybody else could want, and
-//! operations.
+//! A mount's read path alone: its reader and its item cache, with the default memory limits.
 
 use crate::device::{Device, Traffic};
 use crate::measure::{Cold, cold};
-use crate::prebuilt_tree::{Tall, build};
+use crate::prebuilt_tree::{PrebuiltTree, build};
 use crate::volume::format;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::items::{ItemCache, Range};
@@ -27,8 +23,7 @@ use zerocopy::transmute;
 
 /// Readers that read one inode each.
 const FRESH: usize = 16;
-/// Inodes that one reader reads before it is measured: the cache is full then, and what it keeps is
-/// what it will keep.
+/// Inodes read to warm up the cache.
 const BEFORE: usize = 12_000;
 /// Inodes that are measured.
 const SAMPLES: usize = 4000;
@@ -42,42 +37,42 @@ pub(crate) struct Reads {
     pub(crate) levels: [u64; 5],
     /// Blocks from the manifest's root to a leaf.
     pub(crate) manifest_height: u8,
-    /// What a reader reads before anybody asks.
+    /// A new reader's readahead.
     pub(crate) ahead: Cold,
-    /// The first inode that it is asked for after that.
+    /// Reads for its first inode.
     pub(crate) first: Cold,
-    /// One of many that it is asked for.
+    /// Reads for an inode with a warm cache.
     pub(crate) used: Cold,
 }
 
-/// Builds a tree of so many inodes and reads from it.
+/// Builds a tree of this many inodes and reads from it.
 pub(crate) fn measure(dir: &Path, inodes: u64, seed: u64) -> io::Result<Reads> {
     let mut device = Device::create(dir, (1 << 18) + inodes * 3 / 8)?;
     let volume = format(&mut device);
     let mut rng = Rng::new(seed).fork("reads");
-    let tall = build(&mut device, &volume, inodes, &mut rng);
+    let tree = build(&mut device, &volume, inodes, &mut rng);
     device.set_cold(true);
     let (mut ahead, mut first) = (Vec::new(), Vec::new());
     for _ in 0..FRESH {
-        let mut lonely = Lonely::new(&volume, &tall);
-        ahead.push(lonely.rest(&mut device));
-        first.push(lonely.read(tall.random_ino(&mut rng), &mut device));
+        let mut reader = ReaderOnly::new(&volume, &tree);
+        ahead.push(reader.rest(&mut device));
+        first.push(reader.read(tree.random_ino(&mut rng), &mut device));
     }
-    let mut lonely = Lonely::new(&volume, &tall);
-    lonely.rest(&mut device);
-    let mut read = || lonely.read(tall.random_ino(&mut rng), &mut device);
+    let mut reader = ReaderOnly::new(&volume, &tree);
+    reader.rest(&mut device);
+    let mut read = || reader.read(tree.random_ino(&mut rng), &mut device);
     let used = (0..BEFORE + SAMPLES).map(|_| read()).skip(BEFORE).collect();
     Ok(Reads {
         inodes,
-        levels: std::array::from_fn(|level| tall.levels[level]),
-        manifest_height: tall.root.height,
+        levels: std::array::from_fn(|level| tree.levels[level]),
+        manifest_height: tree.root.height,
         ahead: cold(ahead),
         first: cold(first),
         used: cold(used),
     })
 }
 
-struct Lonely {
+struct ReaderOnly {
     // Dropped in this order: what points into the region goes first.
     items: ItemCache<'static>,
     reader: Reader<'static>,
@@ -85,8 +80,8 @@ struct Lonely {
     _region: Region,
 }
 
-impl Lonely {
-    fn new(volume: &Super, tall: &Tall) -> Lonely {
+impl ReaderOnly {
+    fn new(volume: &Super, tree: &PrebuiltTree) -> ReaderOnly {
         let limits = MountLimits::DEFAULT;
         let carve = |arena: &mut Arena<'static>| -> Result<_, ArenaFull> {
             let items = ItemCache::carve(arena, &limits.items)?;
@@ -98,11 +93,11 @@ impl Lonely {
         let (memory, lease) = region.lend();
         let mut arena = Arena::new(memory).expect("regions are aligned");
         let (items, mut reader) = carve(&mut arena).expect("measured");
-        reader.set_root(&tall.root).expect("it can be one");
-        Lonely { items, reader, _lease: lease, _region: region }
+        reader.set_root(&tree.root).expect("the root is valid");
+        ReaderOnly { items, reader, _lease: lease, _region: region }
     }
 
-    /// Goes on until there is nothing to do: what was read for that, and how long it took.
+    /// Runs until idle. Returns the I/O and the elapsed time.
     fn rest(&mut self, device: &mut Device) -> (Traffic, Duration) {
         let (start, mut traffic) = (Instant::now(), Traffic::default());
         loop {
@@ -124,7 +119,7 @@ impl Lonely {
         let [first, last] = [lock.first(), lock.last()].map(|key| transmute!(KeyBytes::from(key)));
         let Range { first: low, last: high } = miss.gap;
         let range = Range { first: low.max(first), last: high.min(last) };
-        self.reader.want(&mut self.items, at, range).expect("nobody else wants anything");
+        self.reader.want(&mut self.items, at, range).expect("no other fill is in flight");
         let read = self.rest(device);
         assert!(matches!(self.items.lookup(&at), Ok(Some(_))), "every inode is there");
         read

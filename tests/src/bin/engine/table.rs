@@ -1,6 +1,4 @@
-//! The benchmark's table: what was measured, and beside it what is wanted.
-//!
-//! What this module deliberately doesn't know: how it was measured.
+//! The benchmark's output tables.
 
 use crate::INODES_FEW;
 use crate::device::KINDS;
@@ -9,39 +7,39 @@ use crate::reader_only::Reads;
 use outrider_core::lsm::picker::Policy;
 use std::time::Duration;
 
-/// Prints what was measured in trees that were built at once.
+/// Prints the results for prebuilt trees.
 pub(crate) fn print_reads(trees: &[Reads]) {
-    println!("engine: reads of a mount's reader, default mount memory, in trees built at once");
-    let row = |what: &str, wanted: &str, value: &dyn Fn(&Reads) -> String| {
+    println!("engine: reads of a mount's reader, default mount memory, in prebuilt trees");
+    let row = |what: &str, value: &dyn Fn(&Reads) -> String| {
         let values: Vec<String> = trees.iter().map(|at| format!("{:>22}", value(at))).collect();
-        println!("  {what:<46}{}  {wanted}", values.concat());
+        println!("  {what:<46}{}", values.concat());
     };
-    row("inodes", "", &|at| at.inodes.to_string());
-    row("runs of levels 0, 1, ...; manifest's height", "", &|at| {
+    row("inodes", &|at| at.inodes.to_string());
+    row("runs of levels 0, 1, ...; manifest's height", &|at| {
         format!("{:?}; {}", at.levels, at.manifest_height)
     });
-    let part = |title: &str, wanted: &str, of: fn(&Reads) -> &Cold| {
+    let part = |title: &str, of: fn(&Reads) -> &Cold| {
         println!("{title}");
-        row("reads; most", wanted, &|at| total(of(at)));
+        row("reads; most", &|at| total(of(at)));
         for (kind, (name, _)) in KINDS.iter().enumerate() {
-            row(&format!("  {name}"), "", &|at| of_kind(of(at), kind));
+            row(&format!("  {name}"), &|at| of_kind(of(at), kind));
         }
     };
-    part("read ahead, once, before anybody asks", "", |at| &at.ahead);
-    part("the first inode after that", "<= 6", |at| &at.first);
-    part("an inode, by a reader in use", "<= 6", |at| &at.used);
+    part("readahead at startup", |at| &at.ahead);
+    part("the first inode after that", |at| &at.first);
+    part("an inode, by a reader in use", |at| &at.used);
     let few = trees.first().map_or(Duration::ZERO, |at| at.used.median);
-    row("median time, us; ratio", "<= 1.5", &|at| {
+    row("median time, us; ratio", &|at| {
         let time = at.used.median.as_secs_f64();
         format!("{:.1}; {:.2}", time * 1e6, time / few.as_secs_f64())
     });
 }
 
-/// Prints how fast creates were.
+/// Prints the create rates.
 pub(crate) fn print_creates(figures: &[Figures]) {
     println!("engine: default mount memory");
     let row = row_of(figures);
-    row("inodes", "", &|at| at.inodes.to_string());
+    row("inodes", &|at| at.inodes.to_string());
     creates(&row);
 }
 
@@ -53,51 +51,49 @@ pub(crate) fn print(figures: &[Figures]) {
         Policy::STANDARD.level_0_runs
     );
     let row = row_of(figures);
-    row("inodes", "", &|at| at.inodes.to_string());
-    row("items, of bytes on average", "", &|at| {
-        format!("{}, {:.0}", at.items, ratio(at.live_bytes, at.items))
-    });
-    row("runs of levels 0, 1, ...; manifest's height", "", &|at| {
+    row("inodes", &|at| at.inodes.to_string());
+    row("items, mean bytes", &|at| format!("{}, {:.0}", at.items, ratio(at.live_bytes, at.items)));
+    row("runs of levels 0, 1, ...; manifest's height", &|at| {
         format!("{:?}; {}", at.levels, at.manifest_height)
     });
-    println!("what a new mount reads, once, before anybody asks");
-    reads(&row, "", |at| &at.ahead);
-    println!("the first inode that a new mount is asked for after that");
-    reads(&row, "<= 6", |at| &at.fresh);
+    println!("readahead of a new mount");
+    reads(&row, |at| &at.ahead);
+    println!("first inode of a new mount");
+    reads(&row, |at| &at.fresh);
     println!("cold read of an inode by a mount in use");
-    reads(&row, "<= 6", |at| &at.used);
+    reads(&row, |at| &at.used);
     let few = figures.first().copied().unwrap_or_default();
-    let times = |what: &str, wanted: &str, of: fn(&Figures) -> &Cold| {
-        row(what, wanted, &|at| {
+    let times = |what: &str, of: fn(&Figures) -> &Cold| {
+        row(what, &|at| {
             let (time, base) = (of(at).median.as_secs_f64(), of(&few).median.as_secs_f64());
             format!("{:.1}; {:.2}", time * 1e6, time / base)
         });
     };
-    times("median time, us; ratio", "<= 1.5", |at| &at.locked);
-    times("  also where a lock is asked for first", "", |at| &at.used);
-    row("  that while runs are merged; ratio to at rest", "", &|at| {
+    times("median time, us; ratio", |at| &at.locked);
+    times("  including lock requests", |at| &at.used);
+    row("  during compaction; ratio to idle", &|at| {
         let [busy, idle] = [at.merging.median, at.used.median].map(|time| time.as_secs_f64());
         format!("{:.1}; {:.2}", busy * 1e6, busy / idle)
     });
-    row("  the slowest hundredth, at rest; merging", "", &|at| {
+    row("  99th percentile, idle; during compaction", &|at| {
         let times = [at.used.slow, at.merging.slow].map(|time| time.as_secs_f64() * 1e6);
         format!("{:.0}; {:.0}", times[0], times[1])
     });
     creates(&row);
-    row("seconds to fill and settle", "", &|at| format!("{:.0}", at.filled_in.as_secs_f64()));
-    row("write amplification", "< 12 at 10^6, < 16 at 10^7", &|at| {
+    row("seconds to fill and settle", &|at| format!("{:.0}", at.filled_in.as_secs_f64()));
+    row("write amplification", &|at| {
         format!("{:.2}", ratio(at.written.iter().sum::<u64>() + at.merge_bytes, at.live_bytes))
     });
-    row("  of it mount, merges, server", "", &|at| {
+    row("  of it mount, merges, server", &|at| {
         let [server, mount] = at.written;
         let parts = [mount, at.merge_bytes, server];
         parts.map(|part| format!("{:.2}", ratio(part, at.live_bytes))).join(", ")
     });
-    row("  transactions, KiB of each; merges", "", &|at| {
+    row("  transactions, KiB of each; merges", &|at| {
         let kib = ratio(at.written[1], at.transactions) / 1024.0;
         format!("{}, {kib:.0}; {}", at.transactions, at.merges)
     });
-    row("space used over live bytes; runs alone", "< 1.3", &|at| {
+    row("space used over live bytes; runs alone", &|at| {
         let of = |bytes| ratio(bytes, at.live_bytes);
         format!("{:.2}; {:.2}", of(at.space_bytes), of(at.run_bytes))
     });
@@ -106,44 +102,44 @@ pub(crate) fn print(figures: &[Figures]) {
     println!("the same by {WRITERS} writers at a time");
     durable(&row, |at| &at.many);
     println!("server and memory");
-    row("server's processor time for a lock message, us", "", &|at| {
+    row("server's CPU time per lock message, us", &|at| {
         format!("{:.1}", at.grant.as_secs_f64() * 1e6)
     });
-    row("memory carved by mount and server, MiB", "", &|at| {
+    row("memory carved by mount and server, MiB", &|at| {
         let [server, mount] = at.memory.map(|bytes| bytes as f64 / f64::from(1 << 20));
         format!("{mount:.1}, {server:.1}")
     });
-    row("most memory of the process, MiB", "", &|at| (at.peak_kib / 1024).to_string());
+    row("peak memory of the process, MiB", &|at| (at.peak_kib / 1024).to_string());
 }
 
 type Value<'a> = dyn Fn(&Figures) -> String + 'a;
-type Row<'a> = dyn Fn(&str, &str, &Value<'_>) + 'a;
+type Row<'a> = dyn Fn(&str, &Value<'_>) + 'a;
 
 /// Prints a row of the table: a value for each size.
-fn row_of(figures: &[Figures]) -> impl Fn(&str, &str, &Value<'_>) {
-    |what, wanted, value| {
+fn row_of(figures: &[Figures]) -> impl Fn(&str, &Value<'_>) {
+    |what, value| {
         let values: Vec<String> =
             figures.iter().map(|figures| format!("{:>22}", value(figures))).collect();
-        println!("  {what:<46}{}  {wanted}", values.concat());
+        println!("  {what:<46}{}", values.concat());
     }
 }
 
 fn creates(row: &Row<'_>) {
-    println!("creates in random order, and how fast they were among {INODES_FEW} inodes just then");
+    println!("creates in random order, with a baseline of {INODES_FEW} inodes");
     let rates = |what: &str, of: fn(&Pace) -> f64| {
-        row(what, ">= 0.7", &|at| {
+        row(what, &|at| {
             let small = at.small.iter().map(of).sum::<f64>() / at.small.len() as f64;
             format!("{:.0}; {small:.0}; {:.2}", of(&at.pace), of(&at.pace) / small)
         });
     };
-    rates("a second of the processor; ratio", |pace| pace.random);
+    rates("per CPU second; baseline; ratio", |pace| pace.random);
     rates("  one directory after the other", |pace| pace.unpacked);
 }
 
-fn reads(row: &Row<'_>, wanted: &str, of: fn(&Figures) -> &Cold) {
-    row("reads; most", wanted, &|at| total(of(at)));
+fn reads(row: &Row<'_>, of: fn(&Figures) -> &Cold) {
+    row("reads; most", &|at| total(of(at)));
     for (kind, (name, _)) in KINDS.iter().enumerate() {
-        row(&format!("  {name}"), "", &|at| of_kind(of(at), kind));
+        row(&format!("  {name}"), &|at| of_kind(of(at), kind));
     }
 }
 
@@ -157,29 +153,27 @@ fn of_kind(cold: &Cold, kind: usize) -> String {
 }
 
 fn durable(row: &Row<'_>, of: fn(&Figures) -> &Durable) {
-    row("files for each transaction", "", &|at| {
-        format!("{:.2}", ratio(of(at).files, of(at).transactions))
-    });
+    row("files per transaction", &|at| format!("{:.2}", ratio(of(at).files, of(at).transactions)));
     let kib = |bytes: u64, of: u64| ratio(bytes, of) / 1024.0;
-    row("KiB written for a transaction", "< 96", &|at| {
+    row("KiB written per transaction", &|at| {
         format!("{:.1}", kib(of(at).bytes, of(at).transactions))
     });
-    row("KiB merged meanwhile; all, for a file", "", &|at| {
+    row("KiB merged meanwhile; all, per file", &|at| {
         let Durable { bytes, merge_bytes, transactions, files, .. } = *of(at);
         let of_file = kib(bytes + merge_bytes, files);
         format!("{:.1}; {of_file:.1}", kib(merge_bytes, transactions))
     });
-    row("merges for a transaction", "", &|at| {
+    row("merges per transaction", &|at| {
         format!("{:.2}", ratio(of(at).merges, of(at).transactions))
     });
-    row("requests for a transaction", "1", &|at| {
+    row("requests per transaction", &|at| {
         format!("{:.2}", ratio(of(at).requests, of(at).transactions))
     });
-    row("flushes for a transaction; for a file", "", &|at| {
+    row("flushes per transaction; per file", &|at| {
         let Durable { flushes, transactions, files, .. } = *of(at);
         format!("{:.2}; {:.2}", ratio(flushes, transactions), ratio(flushes, files))
     });
-    row("server's processor time for a transaction, us", "", &|at| {
+    row("server's CPU time per transaction, us", &|at| {
         format!("{:.0}", of(at).server.as_secs_f64() * 1e6)
     });
 }

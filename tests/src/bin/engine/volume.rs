@@ -1,6 +1,4 @@
-//! The benchmark's volume: made on the spot, and read from the outside.
-//!
-//! What this module deliberately doesn't know: nodes.
+//! Formatting of the benchmark's volume, and direct reads of its contents.
 
 use crate::device::{Device, Traffic};
 use outrider_core::arena::{Arena, REGION_ALIGN};
@@ -44,7 +42,7 @@ pub(crate) fn format(device: &mut Device) -> Super {
     let mut mkfs = Mkfs::carve(&mut arena, &recipe).expect("measured").expect("a sane volume");
     let (now, mut traffic) = (Instant(1), Traffic::default());
     loop {
-        // It is over when it says so.
+        // Completion is reported by `poll_outcome`.
         let _ = mkfs.step(now);
         while let Some(action) = mkfs.poll_action() {
             let Action::Block(BlockRequest { tag, mut op }) = action else { continue };
@@ -73,7 +71,7 @@ pub(crate) struct Content {
     pub(crate) run_bytes: u64,
 }
 
-/// Reads all runs of a manifest that nobody changes meanwhile.
+/// Reads all runs of a manifest, which must not change meanwhile.
 pub(crate) fn content(device: &Device, volume: &Super, manifest: &TreeRoot) -> Content {
     let mut runs = Vec::new();
     if manifest.height > 0 {
@@ -104,7 +102,7 @@ pub(crate) fn content(device: &Device, volume: &Super, manifest: &TreeRoot) -> C
     content
 }
 
-/// Runs one behind the other, and where their items are read.
+/// A cursor over the items of consecutive runs.
 struct Source {
     /// The next one last.
     runs: Vec<Run>,
@@ -130,7 +128,7 @@ impl Source {
         let Some(run) = self.runs.last() else { return };
         let at = run.place().items(self.nth);
         device.read(at.blkno, &mut self.block);
-        Items::open(&self.block, &volume.volume(), &at).expect("the tree is whole");
+        Items::open(&self.block, &volume.volume(), &at).expect("the tree is consistent");
     }
 
     /// The next item.
@@ -162,8 +160,8 @@ fn collect(device: &Device, blkno: BlockNo, runs: &mut Vec<Run>) {
             continue;
         }
         let (key, value) = node.item(index);
-        let key = ManifestKey::ref_from_bytes(key).expect("the tree is whole");
-        let entry = ManifestEntry::ref_from_bytes(value).expect("the tree is whole");
-        runs.push(Run::parse(key, entry, device.blocks()).expect("the tree is whole"));
+        let key = ManifestKey::ref_from_bytes(key).expect("the tree is consistent");
+        let entry = ManifestEntry::ref_from_bytes(value).expect("the tree is consistent");
+        runs.push(Run::parse(key, entry, device.blocks()).expect("the tree is consistent"));
     }
 }

@@ -1,6 +1,4 @@
-//! What was acknowledged, and what is found of it.
-//!
-//! What this module deliberately doesn't know: how records were written.
+//! The ledger of acknowledged records, and its comparison with the files.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +18,7 @@ impl Records {
         Records { writer: format!("{thread}.{file}"), count: 0 }
     }
 
-    /// The next to be written, a line.
+    /// The next record, as a line.
     pub(crate) fn next(&self) -> String {
         format!("{} {}\n", self.writer, self.count)
     }
@@ -49,12 +47,12 @@ impl fmt::Display for Found {
 }
 
 impl Ledger {
-    /// What one writer has written into a file.
+    /// Adds one writer's records of a file.
     pub(crate) fn note(&mut self, name: String, records: Records) {
         self.files.entry(name).or_default().push(records);
     }
 
-    /// What another knows too.
+    /// Adds another ledger.
     pub(crate) fn merge(&mut self, other: Ledger) {
         for (name, records) in other.files {
             self.files.entry(name).or_default().extend(records);
@@ -105,7 +103,7 @@ mod tests {
     use super::{Found, Records};
 
     #[test]
-    fn what_is_lost_doubled_and_strange_is_counted() {
+    fn lost_duplicate_and_unexpected_records_are_counted() {
         let writers = [
             Records { writer: "1.0".to_owned(), count: 4 },
             Records { writer: "2.0".to_owned(), count: 1 },

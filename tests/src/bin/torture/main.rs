@@ -1,26 +1,24 @@
-//! Work on several mounts of one volume while its servers are killed, stopped and cut off, and
-//! then the account of it: what was acknowledged, is there once.
+//! A workload on several mounts while their servers are killed, paused and partitioned. At the end
+//! each acknowledged record must exist exactly once.
 //!
 //! ```text
 //! torture [--seconds N] [--seed S] [--source DIR] [--longest-ms MS]
 //! ```
 //!
-//! The mounts are told by `MNT0`, `MNT1`, ..., as `cargo xtask torture` does, which also sees to
-//! the faults and checks the volume afterwards. On each mount work at the same time:
+//! `MNT0`, `MNT1`, ... name the mounts. `cargo xtask torture` sets them, injects the faults and
+//! checks the volume afterwards. Each mount has three threads:
 //!
-//! * one that appends records to files of its own, under `flock`, syncs now and then, and renames
-//!   the files into a directory that all share;
-//! * one that appends records to one file of all, under a lock of `fcntl`;
-//! * one that copies a tree of files, compares it through the next mount, builds a small program
-//!   in it, runs that, and removes everything.
+//! * one appends records to its own files under `flock`, syncs occasionally, and renames the files
+//!   into a shared directory;
+//! * one appends records to a shared file under an `fcntl` lock;
+//! * one copies a tree of files, compares it through the next mount, builds and runs a small
+//!   program in it, and removes everything.
 //!
 //! # Invariants
 //!
-//! * Nothing fails. What has returned is acknowledged.
-//! * In the end each acknowledged record is found exactly once, through every mount.
-//! * No operation takes longer than is said.
-//!
-//! What this program deliberately doesn't know: what goes wrong meanwhile, and when.
+//! * No operation fails. An operation that has returned is acknowledged.
+//! * At the end each acknowledged record is found exactly once, through every mount.
+//! * No operation takes longer than `--longest-ms`.
 
 mod ledger;
 mod tree;
@@ -39,21 +37,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tree::Tree;
 
-/// Longer than this no operation may stand still: a thread that waits in the kernel can't be waited
-/// for.
+/// The process exits if an operation hangs this long: a thread blocked in the kernel cannot be
+/// joined.
 const STANDSTILL: Duration = Duration::from_secs(60);
-/// Records of a file of its own, before the next is begun.
+/// Records in a private file before the next file is started.
 const RECORDS_MAX: u64 = 64;
 /// Between two records of one writer.
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Parser)]
-#[command(name = "torture", about = "Works on mounts whose servers fail, and accounts for it")]
+#[command(name = "torture", about = "Checks for lost writes while servers fail")]
 struct Options {
-    /// How long.
+    /// Duration in seconds.
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// What is drawn differs from seed to seed; the times at which things happen always do.
+    /// Seed of the random operations. Timing is never reproducible.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// The tree that is copied.
@@ -116,8 +114,8 @@ struct Work {
     end: Instant,
     failure: Mutex<Option<String>>,
     failed: AtomicBool,
-    /// Milliseconds after the beginning at which each thread began what it is at; `u64::MAX`: it
-    /// ended.
+    /// When each thread's current operation started, in milliseconds; `u64::MAX` once it has
+    /// exited.
     at: Vec<AtomicU64>,
     operations: AtomicU64,
     longest: AtomicU64,
@@ -155,10 +153,10 @@ impl Work {
 
     fn fail(&self, what: String) {
         self.failed.store(true, Ordering::Relaxed);
-        self.failure.lock().expect("nobody dies with it").get_or_insert(what);
+        self.failure.lock().expect("not poisoned").get_or_insert(what);
     }
 
-    /// Looks after the threads until all have ended, or one stands still.
+    /// Monitors the threads until all have exited or one hangs.
     fn watch(&self) {
         loop {
             thread::sleep(Duration::from_millis(200));
@@ -189,9 +187,9 @@ impl Work {
         worker.ledger
     }
 
-    /// Reads everything through every mount, and tells.
+    /// Compares the ledger with every mount, and prints the result.
     fn report(&self, ledgers: Vec<Ledger>) -> Result<(), String> {
-        if let Some(failure) = self.failure.lock().expect("nobody dies with it").take() {
+        if let Some(failure) = self.failure.lock().expect("not poisoned").take() {
             return Err(failure);
         }
         let mut all = Ledger::default();
@@ -233,7 +231,7 @@ impl Worker<'_> {
         &self.work.mounts[self.mount]
     }
 
-    /// Does something that counts as one operation.
+    /// Runs and times one operation.
     fn operate<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let begun = self.work.now_ms();
         self.work.at[self.index].store(begun, Ordering::Relaxed);

@@ -1,6 +1,5 @@
-//! A tree of files: copied, compared, built upon, removed; each step an operation of its own.
-//!
-//! What this module deliberately doesn't know: on what it is done.
+//! A tree of files that is copied, compared, compiled in and removed. Each step is one timed
+//! operation.
 
 use std::fs;
 use std::io::{self, Write};
@@ -45,7 +44,7 @@ impl Tree {
         }
     }
 
-    /// Copies it to a place where nothing is.
+    /// Copies the tree to a new directory.
     pub(crate) fn copy(&self, to: &Path, operate: &mut Operate<'_>) -> io::Result<()> {
         operate(&mut || fs::create_dir(to))?;
         for (below, bytes) in &self.files {
@@ -58,7 +57,7 @@ impl Tree {
         Ok(())
     }
 
-    /// That a copy is one.
+    /// Checks that a copy matches the tree.
     pub(crate) fn compare(&self, copy: &Path, operate: &mut Operate<'_>) -> io::Result<()> {
         for (below, bytes) in &self.files {
             let path = copy.join(below);
@@ -71,8 +70,8 @@ impl Tree {
     }
 }
 
-/// Builds a program in a directory of the tree, and runs it. Without a compiler, what it would have
-/// been made of is there.
+/// Builds and runs a program in a directory of the tree. Without a compiler, only writes its
+/// sources.
 pub(crate) fn build(top: &Path, number: u64, operate: &mut Operate<'_>) -> io::Result<()> {
     let dir = top.join("build");
     operate(&mut || fs::create_dir(&dir))?;

@@ -44,7 +44,7 @@ const FOCUSES: [Focus; 4] = [Focus::Names, Focus::Owner, Focus::Acl, Focus::Page
 pub(super) struct Plan {
     focus: Focus,
     pub(super) is_mount_slow: bool,
-    /// One call in so many is a change.
+    /// One call in this many is a change.
     change_every: u64,
 }
 

@@ -2,9 +2,9 @@
 //! starts over.
 //!
 //! ```text
-//!   Pinning ----> Ring ----> Choosing ----> Reading ----> Confirming ----> Rechecking ----> Pinning
-//!     a pin       newest     that root      all blocks    has the pin      is there a root
-//!                 root                                    held?            of a later term?
+//!   Pinning ---> Ring ---> Choosing ---> Reading ---> Confirming ---> Rechecking ---> Pinning
+//!     a pin      newest    that root     all blocks   has the pin     is there a root
+//!                root                                 held?           of a later term?
 //! ```
 //!
 //! # Invariants

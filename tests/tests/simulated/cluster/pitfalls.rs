@@ -1,5 +1,5 @@
 //! Known bugs of similar cluster file systems, each as a test of real servers and mounts on
-//! simulated hosts. `docs/internals/pitfalls.md` has the list.
+//! simulated hosts. `docs/internals/traps.md` has the list.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;

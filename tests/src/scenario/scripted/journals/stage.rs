@@ -6,10 +6,11 @@
 //!   other mount must find it.
 
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
-use super::super::{leader, partition};
+use super::super::partition;
 use crate::check::Violation;
 use crate::crash::recovery::first_wrong;
 use crate::fixtures::journals::{self, Journal};
+use crate::scenario::leader;
 use crate::scenario::mount::{Mounting, Serving, formatted};
 use crate::scenario::operator::{Operator, Word};
 use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
