@@ -21,7 +21,8 @@ pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> 
     let [mit, apache] = own;
     Ok(format!(
         "Outrider {VERSION} is licensed under either of these, at your choice; the libraries in \
-         the program have licences of their own, which follow.\n\n{}\n\n{}\n\n{}",
+         the program have licences of their own, which follow. The source code of each library \
+         is published as the crate of that name and version.\n\n{}\n\n{}\n\n{}",
         mit?,
         apache?,
         of_libraries(workspace, package)?
@@ -33,10 +34,10 @@ fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let manifests = manifests(workspace)?;
     for library in libraries(workspace, package)? {
-        let manifest = manifests.get(&library);
-        let dir = manifest.and_then(|(path, _)| Path::new(path).parent());
-        let dir =
-            dir.ok_or_else(|| Failure(format!("cargo metadata has no path for {library}")))?;
+        let missing = || Failure(format!("cargo metadata has no path for {library}"));
+        let manifest = manifests.get(&library).ok_or_else(missing)?;
+        let dir = manifest["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
+        let dir = dir.ok_or_else(missing)?;
         let mut has_licence = false;
         for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
             let path = entry.map_err(|error| failed(dir, error))?.path();
@@ -46,13 +47,10 @@ fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
                 has_licence = true;
             }
         }
-        // Apache-2.0 has one text for all works, so a crate under it needs no file of its own.
-        let declared = manifest.map_or("", |(_, licence)| licence);
-        if !has_licence && declared.split(" OR ").any(|choice| choice == "Apache-2.0") {
-            let text = "Used under the Apache License 2.0, whose text is above.".to_owned();
+        if !has_licence {
+            let text = declared_licence(manifest)
+                .ok_or_else(|| Failure(format!("{library} has no licence in {}", dir.display())))?;
             texts.entry(text).or_default().insert(library.clone());
-        } else if !has_licence {
-            return Err(Failure(format!("{library} has no licence in {}", dir.display())));
         }
     }
     let show = |(text, of): (&String, &BTreeSet<String>)| {
@@ -60,6 +58,22 @@ fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
         format!("---- {of}\n\n{}\n", text.trim_end())
     };
     Ok(texts.iter().map(show).collect::<Vec<_>>().join("\n"))
+}
+
+/// The notice for a library without a licence file, if its manifest offers one of the two licences
+/// whose texts Outrider ships. The MIT licence also requires the copyright holders.
+fn declared_licence(manifest: &Value) -> Option<String> {
+    let declared = manifest["license"].as_str()?;
+    let offers = |licence: &str| declared.split(" OR ").any(|choice| choice == licence);
+    if offers("Apache-2.0") {
+        return Some("Used under the Apache License 2.0, whose text is above.".to_owned());
+    }
+    let authors: Vec<&str> =
+        manifest["authors"].as_array()?.iter().filter_map(Value::as_str).collect();
+    let authors = authors.join(", ");
+    (offers("MIT") && !authors.is_empty()).then(|| {
+        format!("Copyright (c) {authors}\nUsed under the MIT licence, whose text is above.")
+    })
 }
 
 /// The third-party libraries that the package links, as `name version`.
@@ -74,8 +88,8 @@ fn libraries(workspace: &Path, package: &str) -> Result<BTreeSet<String>, Failur
     Ok(others.map(|line| line.trim().replacen(" v", " ", 1)).collect())
 }
 
-/// The manifest path and the declared licence of each package.
-fn manifests(workspace: &Path) -> Result<BTreeMap<String, (String, String)>, Failure> {
+/// Cargo's metadata for each package, by `name version`.
+fn manifests(workspace: &Path) -> Result<BTreeMap<String, Value>, Failure> {
     let mut metadata = cargo();
     // The dependencies for other platforms have not been downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
@@ -88,7 +102,24 @@ fn manifests(workspace: &Path) -> Result<BTreeMap<String, (String, String)>, Fai
     let word = |package: &Value, key: &str| package[key].as_str().unwrap_or_default().to_owned();
     let entry = |package: &Value| {
         let name = format!("{} {}", word(package, "name"), word(package, "version"));
-        (name, (word(package, "manifest_path"), word(package, "license")))
+        (name, package.clone())
     };
     Ok(packages.iter().map(entry).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::declared_licence;
+    use serde_json::json;
+
+    #[test]
+    fn library_without_licence_file_needs_a_known_licence() {
+        let notice = |licence, authors: &[&str]| {
+            declared_licence(&json!({ "license": licence, "authors": authors }))
+        };
+        assert!(notice("MIT OR Apache-2.0", &[]).unwrap().contains("Apache"));
+        assert!(notice("MIT", &["A", "B"]).unwrap().starts_with("Copyright (c) A, B\n"));
+        assert_eq!(notice("MIT", &[]), None);
+        assert_eq!(notice("MPL-2.0", &["A"]), None);
+    }
 }
