@@ -227,8 +227,9 @@ fn errors(_: &str) -> String {
 
 /// Compares the sections of a document with their expected text, or rewrites them when blessing.
 fn check(file: &str, sections: impl Fn(&str) -> Vec<Section>) {
-    let path =
-        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/format").join(file);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../docs/internals/format")
+        .join(file);
     let mut document = std::fs::read_to_string(&path).expect("the document exists");
     let bless = std::env::var_os("OUTRIDER_BLESS").is_some();
     let mut wrong = Vec::new();

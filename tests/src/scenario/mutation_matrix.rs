@@ -169,30 +169,22 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::ClaimWithoutLease => {
             (None, Detector::Core("claim_is_abandoned_when_its_lease_expires"))
         }
-        Mutant::GrantOfOldTerm => {
-            (None, Detector::Core("a_grant_of_an_older_term_would_give_a_lock_to_two"))
-        }
-        Mutant::FillUnderOldRoot => {
-            (None, Detector::Core("letting_old_roots_in_would_resurrect_it"))
-        }
+        Mutant::GrantOfOldTerm => (None, Detector::Core("grant_of_older_term_caught")),
+        Mutant::FillUnderOldRoot => (None, Detector::Core("resurrection_by_old_root_caught")),
         Mutant::GhostForgotten => (
             Some((&mount::SCENARIO, 20)),
-            Detector::Core("a_name_whose_entry_left_no_trace_would_seem_free"),
+            Detector::Core("evicted_name_missing_from_filter_caught"),
         ),
-        Mutant::GhostsOutliveLock => (
-            Some((&mount::SCENARIO, 40)),
-            Detector::Core("a_name_made_by_another_mount_would_seem_free"),
-        ),
-        Mutant::WriteOnlyItemsKept => {
-            (None, Detector::Core("keeping_blind_items_would_show_what_others_have_deleted"))
+        Mutant::GhostsOutliveLock => {
+            (Some((&mount::SCENARIO, 40)), Detector::Core("name_filter_outliving_lock_caught"))
         }
+        Mutant::WriteOnlyItemsKept => (None, Detector::Core("kept_blind_items_caught")),
         Mutant::ReleaseWhileBelieved => {
-            (None, Detector::Core("a_lock_given_back_too_early_would_leave_attributes_believed"))
+            (None, Detector::Core("release_before_attribute_ttl_caught"))
         }
-        Mutant::ValidityInRevoke => (
-            None,
-            Detector::Core("a_lock_that_goes_too_early_or_answers_that_hold_too_long_are_noticed"),
-        ),
+        Mutant::ValidityInRevoke => {
+            (None, Detector::Core("early_release_and_ttl_during_revoke_caught"))
+        }
         Mutant::ValidityPastLease => (None, Detector::Script(scripted::CACHING_MOUNT_EVICTED)),
         Mutant::DeathToldAtOnce => (None, Detector::Script(scripted::CACHING_MOUNT_LEAVES)),
         Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
@@ -221,7 +213,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Script(scripted::STORED_AND_READ))
         }
         Mutant::StaleNotAnswered | Mutant::RepeatedInRecall => {
-            (None, Detector::Core("who_is_in_the_way_of_a_recall_is_turned_back"))
+            (None, Detector::Core("operation_blocking_an_invalidation_gets_estale"))
         }
         Mutant::CreateOpensUnchecked
         | Mutant::CreateRetryUnchecked
@@ -232,9 +224,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::UnknownCallerTrusted => {
             (Some((&permissions::SCENARIO, 40)), Detector::Test("permission_mutants_are_caught"))
         }
-        Mutant::MovedNameKept => {
-            (None, Detector::Core("a_name_that_is_moved_takes_its_time_along"))
-        }
+        Mutant::MovedNameKept => (None, Detector::Core("renamed_dentry_keeps_its_ttl")),
         Mutant::LostRootIgnored => {
             (None, Detector::Core("mutant_that_ignores_lost_root_continues_from_older_root"))
         }
@@ -257,7 +247,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Core("backlog_of_orphans_does_not_fail_lookups"))
         }
         Mutant::WaiterStaysActive | Mutant::BatonDropped => {
-            (None, Detector::Core("mutants_of_waiting_requests_are_caught"))
+            (None, Detector::Core("mutants_of_waiting_requests_caught"))
         }
         Mutant::FileLockInRecovery
         | Mutant::FileLocksUnreported
@@ -268,23 +258,21 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::ReleaseEndsLaterLocks
         | Mutant::CloseUnheard
         | Mutant::CloseAwaitsLostLeader
-        | Mutant::FileLockOutlivesOwner => {
-            (None, Detector::Core("each_mistake_with_file_locks_is_noticed"))
-        }
+        | Mutant::FileLockOutlivesOwner => (None, Detector::Core("file_lock_mutants_caught")),
         Mutant::VacancyBeforeWelcome => {
-            (None, Detector::Core("who_believes_an_earlier_vacancy_would_leave_its_record_behind"))
+            (None, Detector::Core("trusting_an_earlier_vacancy_caught"))
         }
         // A mount that trusts the device's contents alone is served by the original's server.
         Mutant::MountWithoutLook => (None, Detector::Script(scripted::DEVICE_EXCHANGED)),
         Mutant::GivenBackUnwritten => {
-            (None, Detector::Core("nothing_goes_back_while_data_are_written_to_it"))
+            (None, Detector::Core("blocks_are_not_returned_during_write_behind"))
         }
         Mutant::ArrivalNotSeen => (None, Detector::Script(scripted::DEVICE_EXCHANGED_AT_WORK)),
         Mutant::LeaderNotSeen => (None, Detector::Script(scripted::COPY_MOUNTED)),
         Mutant::FrozenWithoutLook => (None, Detector::Script(scripted::COPY_READ)),
         Mutant::AnyServer => (None, Detector::Script(scripted::COPY_SERVED)),
         Mutant::RefusalRemembered => {
-            (None, Detector::Core("a_refusal_is_for_those_who_waited_for_it"))
+            (None, Detector::Core("refusal_applied_to_later_waiters_caught"))
         }
         Mutant::DirtyWithoutRunIds => (None, Detector::Core("dirty_budget_is_limited_by_run_ids")),
         Mutant::FreeingIgnored => (None, Detector::Test("early_enospc_mutant_is_caught")),
