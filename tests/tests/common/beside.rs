@@ -1,6 +1,4 @@
-//! A mount and a directory of this host's own, in which users do the same.
-//!
-//! What this module deliberately doesn't know: what is mounted, and how.
+//! Differential testing: the same random calls run in a mount and in a local ext4 directory.
 
 use outrider_core::client::op::OpError;
 use outrider_tests::model::host::{Host, reference_place};
@@ -19,23 +17,23 @@ fn tells_other_reason(expected: &Outcome, given: &Outcome) -> bool {
     matches!(expected, Err(AccessDenied | NotPermitted)) && others.map(Err).contains(given)
 }
 
-/// What users do.
+/// A random workload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Work {
     pub(crate) seed: u64,
     pub(crate) cast: Cast,
     pub(crate) space: Space,
     pub(crate) steps: usize,
-    /// After so many steps all there is gets compared.
+    /// The trees are compared after every this many steps.
     pub(crate) look_every: usize,
 }
 
-/// Does the work here and in a directory on ext4. Says how many calls succeeded; nothing if there
-/// is no ext4.
+/// Runs the workload in `here` and in an ext4 directory. Returns the number of successful calls, or
+/// `None` without ext4.
 pub(crate) fn compare(here: &mut Host, work: Work) -> Option<usize> {
     let Work { seed, cast, space, steps, look_every } = work;
-    let beside = tempfile::tempdir_in(reference_place()?).expect("there is room");
-    set_permissions(beside.path(), Permissions::from_mode(0o777)).expect("it is ours");
+    let beside = tempfile::tempdir_in(reference_place()?).expect("temporary directory");
+    set_permissions(beside.path(), Permissions::from_mode(0o777)).expect("the test owns the directory");
     let mut there = Host::new(beside.path().to_owned());
     let (mut there_was, mut here_was) = (there.snapshot(), here.snapshot());
     let mut succeeded = 0;

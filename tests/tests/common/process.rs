@@ -1,4 +1,4 @@
-//! The program as a process, for tests of what people run.
+//! The `outrider` program as a child process, and polling helpers.
 #![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -15,9 +15,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// Longer than anything takes on a machine that does other things as well.
+/// The timeout of every wait, long enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-/// How often what is waited for is looked at.
+/// The poll interval of [`until`].
 const LOOK: Duration = Duration::from_millis(20);
 
 /// The program, built first: cargo builds only the programs of the package that is tested.
@@ -44,12 +44,11 @@ pub(crate) fn memory_dir() -> TempDir {
     if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap()
 }
 
-/// A port of this host that nobody uses, and that the system gives to nobody who leaves the choice
-/// to it, as everybody who connects to something does.
+/// A free local port below the ephemeral range, so that no outgoing connection takes it.
 pub(crate) fn unused_port() -> u16 {
     const PORTS: Range<u16> = 10_000..32_000;
     static ASKED: AtomicU16 = AtomicU16::new(0);
-    // Processes that run side by side look in different places.
+    // Concurrent test processes start at different ports.
     let first = std::process::id().wrapping_mul(61);
     let asked = || first.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed).into());
     let port = |nth: u32| PORTS.start + (nth % u32::from(PORTS.end - PORTS.start)) as u16;
@@ -63,22 +62,22 @@ pub(crate) fn is_linux_at_least(version: [u32; 2]) -> bool {
     release.split('.').map_while(|number| number.parse::<u32>().ok()).ge(version)
 }
 
-/// Waits until there is something, and fails when there never is.
-pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until `poll` returns a value. Panics on timeout.
+pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited for ever until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         thread::sleep(LOOK);
     }
 }
 
-/// A process that ends with this, whatever comes.
+/// A child process, killed on drop.
 pub(crate) struct Process {
     child: Child,
-    /// What it says goes somewhere as long as this lives.
+    /// The lines of its standard error.
     lines: Receiver<String>,
 }
 
@@ -89,26 +88,26 @@ impl Process {
         let stderr = BufReader::new(child.stderr.take().unwrap());
         thread::spawn(move || {
             for line in stderr.lines() {
-                // It must be able to speak, though nobody listens.
+                // Keep draining the pipe after the receiver is dropped.
                 let _ = told.send(line.unwrap());
             }
         });
         Process { child, lines }
     }
 
-    /// Waits for a line that says this.
+    /// Waits for a line of standard error that contains `what`, and returns it.
     pub(crate) fn hear(&mut self, what: &str) -> String {
-        self.hear_all(what).pop().expect("the last line says it")
+        self.hear_all(what).pop().expect("the last line matches")
     }
 
-    /// The same, with all the lines before.
+    /// Like the above, but also returns the lines before it.
     pub(crate) fn hear_all(&mut self, what: &str) -> Vec<String> {
         let deadline = Instant::now() + PATIENCE;
         let mut said = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                panic!("it never said {what:?}, but {said:#?}")
+                panic!("no line contains {what:?}: {said:#?}")
             };
             said.push(line);
             if said.last().is_some_and(|line| line.contains(what)) {
@@ -117,12 +116,12 @@ impl Process {
         }
     }
 
-    /// What it has said since it was last listened to.
+    /// Takes the lines of standard error that have not been consumed yet.
     pub(crate) fn said(&mut self) -> Vec<String> {
         self.lines.try_iter().collect()
     }
 
-    /// Says no more to it.
+    /// Closes its standard input.
     pub(crate) fn close_stdin(&mut self) {
         self.child.stdin = None;
     }
@@ -139,23 +138,23 @@ impl Process {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Waits for its end.
+    /// Waits for it to exit.
     pub(crate) fn end(&mut self) -> ExitStatus {
         let child = &mut self.child;
-        until("it ends", || child.try_wait().unwrap())
+        until("the process exits", || child.try_wait().unwrap())
     }
 
-    /// Kills it, if it hasn't ended yet.
+    /// Kills it, unless it has exited.
     pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Ends it in order, as a signal has it.
+    /// Shuts it down cleanly with SIGTERM.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
         let status = self.end();
-        // What it has started may live on, and speak.
+        // Its children may outlive it and keep the pipe open, so do not wait for EOF.
         let said: Vec<String> = self.lines.try_iter().collect();
         assert!(status.success(), "{status}: {said:#?}");
     }
@@ -164,7 +163,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.child.kill();
-        // One that hangs in a mount may end only with that, which is dropped later.
+        // A process blocked in a mount may exit only with that mount, which is dropped later.
         let deadline = Instant::now() + PATIENCE / 10;
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! A volume of a test, with the program as its server and its mounts.
+//! A test volume, with the program as its server and its mounts.
 #![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
-/// A mount that is of use, and is gone with this, whatever comes.
+/// A ready mount, killed and unmounted on drop.
 pub(crate) struct Mount {
     pub(crate) process: Process,
     pub(crate) at: PathBuf,
@@ -32,18 +32,18 @@ impl Drop for Mount {
     }
 }
 
-/// A volume, with voters in slots 0, 1, ...
+/// A volume with servers in quorum slots 0, 1, ...
 pub(crate) struct Volume {
     dir: TempDir,
 }
 
 impl Volume {
-    /// With one voter. None, where there can't be mounts.
+    /// Creates a volume with one slot. `None` if this machine cannot mount.
     pub(crate) fn make(size: &str) -> Option<Volume> {
         Volume::of_voters(size, 1, 30_000)
     }
 
-    /// Room for one. None, where there can't be mounts.
+    /// A directory for a volume, without the volume. `None` if this machine cannot mount.
     pub(crate) fn empty() -> Option<Volume> {
         let root = rustix::process::geteuid().is_root();
         if !root || !Path::new("/dev/fuse").exists() {
@@ -53,12 +53,12 @@ impl Volume {
         Some(Volume { dir: memory_dir() })
     }
 
-    /// With one voter, for so many mounts at a time.
+    /// Creates a volume with one slot and this client limit.
     pub(crate) fn make_for(size: &str, clients: u32) -> Option<Volume> {
         Volume::with(size, 1, ["--clients", &clients.to_string()])
     }
 
-    /// With these many, and mounts that are given up after this time.
+    /// Creates a volume with this many slots and this recovery window.
     pub(crate) fn of_voters(size: &str, voters: u8, recovery_ms: u32) -> Option<Volume> {
         Volume::with(size, voters, ["--recovery-ms", &recovery_ms.to_string()])
     }
@@ -91,7 +91,7 @@ impl Volume {
         self.mount_with(name, "rw")
     }
 
-    /// With these options.
+    /// Mounts with these options.
     pub(crate) fn mount_with(&self, name: &str, options: &str) -> (Mount, PathBuf) {
         let at = self.at(name);
         let mut command = Command::new(program());
@@ -101,7 +101,7 @@ impl Volume {
         (mount, at)
     }
 
-    /// Does something at two mounts of a new volume, which must be whole afterwards.
+    /// Runs `work` on two mounts of a new volume, then checks the volume.
     pub(crate) fn on_two_hosts(work: impl FnOnce(&Path, &Path)) {
         let Some(volume) = Volume::make("128M") else { return };
         let mut server = volume.serve();
@@ -113,16 +113,16 @@ impl Volume {
         volume.check();
     }
 
-    /// Where something is mounted: a directory.
+    /// Creates a mount point.
     pub(crate) fn at(&self, name: &str) -> PathBuf {
         let at = self.dir.path().join(name);
-        // A mount that has died there can't be asked whether it is a directory.
+        // stat(2) fails on a dead mount, so `create_dir_all` cannot tell that it is a directory.
         let made = fs::create_dir_all(&at).map_err(|error| error.kind());
         assert!(matches!(made, Ok(()) | Err(std::io::ErrorKind::AlreadyExists)), "{made:?}");
         at
     }
 
-    /// That all is where it belongs, once nobody uses the volume.
+    /// Asserts that `outrider check` finds the unused volume clean.
     pub(crate) fn check(&self) {
         let output = Command::new(program()).arg("check").arg(self.device()).output().unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -1,7 +1,6 @@
-//! Clusters of real processes: a server and kernel mounts of one volume, which are killed, and a
-//! device that is full.
+//! Clusters of real processes: killed and paused servers and mounts, and a full volume.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::until;
@@ -18,7 +17,7 @@ use std::time::Duration;
 
 const FILES: u32 = 300;
 
-/// What is in the file of this number: some of a block, or of several.
+/// The contents of a numbered file: from part of a block to several blocks.
 fn contents(number: u32) -> Vec<u8> {
     let len = number * 97 % 13_000;
     (0..len).map(|at| (at.wrapping_mul(number + 3) >> 3) as u8).collect()
@@ -49,7 +48,7 @@ fn bytes_free(at: &Path) -> u64 {
 }
 
 #[test]
-fn a_copy_goes_on_when_the_server_is_killed_and_comes_back() {
+fn copy_continues_across_server_restart() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let (one, at_one) = volume.mount_with("one", "nojournal");
@@ -58,7 +57,7 @@ fn a_copy_goes_on_when_the_server_is_killed_and_comes_back() {
     let copy = thread::spawn(move || {
         for number in 0..FILES {
             let file = write(&dir, number).unwrap();
-            // Some of them can't end without a server.
+            // Some of these syncs cannot complete without a server.
             if number % 20 == 0 {
                 file.sync_all().unwrap();
             }
@@ -76,7 +75,7 @@ fn a_copy_goes_on_when_the_server_is_killed_and_comes_back() {
 }
 
 #[test]
-fn what_a_killed_mount_had_synced_is_there_on_another() {
+fn synced_files_survive_a_killed_mount() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -86,9 +85,9 @@ fn what_a_killed_mount_had_synced_is_there_on_another() {
             file.sync_all().unwrap();
         }
     }
-    // It has locks, loans and changes that nobody else knows of.
+    // The mount dies with locks, loans and uncommitted changes.
     one.kill();
-    // The directories are the dead mount's until the server has given it up.
+    // The dead client holds the directories' locks until it is evicted.
     assert_there(&at_two, 0..=FILES / 2);
     for number in 0..10 {
         fs::remove_file(path(&at_two, number)).unwrap();
@@ -103,9 +102,9 @@ fn what_a_killed_mount_had_synced_is_there_on_another() {
     volume.check();
 }
 
-/// The kernel asks for no fsync after a write through such a descriptor.
+/// The kernel sends no FSYNC after a write with `O_SYNC` or `O_DSYNC`.
 #[test]
-fn what_was_written_synchronously_outlives_its_mount() {
+fn synchronous_writes_survive_a_killed_mount() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -123,7 +122,7 @@ fn what_was_written_synchronously_outlives_its_mount() {
     volume.check();
 }
 
-/// A process that this one has started.
+/// A child of the process.
 fn child_of(pid: u32) -> Option<Pid> {
     let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     tasks.find_map(|task| {
@@ -133,26 +132,26 @@ fn child_of(pid: u32) -> Option<Pid> {
 }
 
 #[test]
-fn a_mount_that_is_stopped_for_too_long_is_killed() {
+fn watchdog_kills_mount_paused_too_long() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("mount");
     write(&at, 0).unwrap().sync_all().unwrap();
-    // Past its lease, and back before others might have its locks.
+    // The pause outlasts the lease, but ends before the client's locks can be taken away.
     mount.process.signal(Signal::STOP);
     thread::sleep(Duration::from_secs(12));
     mount.process.signal(Signal::CONT);
     write(&at, 1).unwrap().sync_all().unwrap();
-    // It is never without a witness for long.
+    // A dead watchdog is restarted.
     let pid = mount.process.id();
-    let witness = child_of(pid).unwrap();
-    kill_process(witness, Signal::KILL).unwrap();
-    mount.process.hear("here is another");
-    until("there is another", || child_of(pid).filter(|found| *found != witness));
+    let watchdog = child_of(pid).unwrap();
+    kill_process(watchdog, Signal::KILL).unwrap();
+    mount.process.hear("watchdog exited; restarted it");
+    until("twatchdog exited; restarted it", || child_of(pid).filter(|found| *found != watchdog));
     write(&at, 2).unwrap().sync_all().unwrap();
     mount.process.signal(Signal::STOP);
     assert_eq!(mount.process.end().signal(), Some(9));
-    mount.process.hear("is killed");
+    mount.process.hear("watchdog killed process");
     drop(mount);
     let (mount, at) = volume.mount("again");
     assert_there(&at, 0..3);
@@ -161,19 +160,19 @@ fn a_mount_that_is_stopped_for_too_long_is_killed() {
     volume.check();
 }
 
-/// As a host that was suspended: all its processes stand still, and the time goes on.
+/// Simulates a suspended host: all its processes are paused while the clock advances.
 #[test]
-fn who_stood_still_with_its_witness_goes_on() {
+fn node_paused_with_its_watchdog_continues() {
     let Some(volume) = Volume::of_voters("256M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount("mount");
     write(&at, 0).unwrap();
     let nodes = [server.id(), mount.process.id()];
-    let witnesses = nodes.map(|node| child_of(node).unwrap());
+    let watchdogs = nodes.map(|node| child_of(node).unwrap());
     let all = |signal| {
-        // Those who kill come first.
+        // Signal the watchdogs first.
         let nodes = nodes.map(|node| Pid::from_raw(node.cast_signed()).unwrap());
-        for pid in witnesses.into_iter().chain(nodes) {
+        for pid in watchdogs.into_iter().chain(nodes) {
             kill_process(pid, signal).unwrap();
             thread::sleep(Duration::from_millis(50));
         }
@@ -189,7 +188,7 @@ fn who_stood_still_with_its_witness_goes_on() {
 }
 
 #[test]
-fn what_one_mount_removes_gives_its_space_back_though_another_has_read_it() {
+fn deletion_frees_space_after_another_mount_read_the_file() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -200,13 +199,13 @@ fn what_one_mount_removes_gives_its_space_back_though_another_has_read_it() {
     fs::remove_file(at_one.join("large")).unwrap();
     assert!(!at_two.join("large").exists());
     io::Read::read_to_end(&mut open, &mut copy).unwrap();
-    assert!(copy == large, "a file that is open is not what it was");
+    assert!(copy == large, "the open file's contents changed");
     fs::write(at_one.join("large"), &large).unwrap();
     assert!(fs::read(at_two.join("large")).unwrap() == large);
-    // To who removes it, and to who only hears of it from the server.
+    // Both the deleting mount and the other mount must see the space.
     let free = || [&at_one, &at_two].map(|at| bytes_free(at));
-    // What they tell is up to a second old.
-    let full = until("both have heard of all that was written", || {
+    // statfs results are cached for up to a second.
+    let full = until("both mounts report a stable free space", || {
         let before = free();
         thread::sleep(Duration::from_secs(2));
         (free() == before).then_some(before)
@@ -223,7 +222,7 @@ fn what_one_mount_removes_gives_its_space_back_though_another_has_read_it() {
 }
 
 #[test]
-fn a_full_device_says_so_and_is_of_use_again_when_something_was_removed() {
+fn full_volume_returns_enospc_and_recovers_after_deletion() {
     let Some(volume) = Volume::make("96M") else { return };
     let mut server = volume.serve();
     let (one, at) = volume.mount("one");
@@ -237,7 +236,7 @@ fn a_full_device_says_so_and_is_of_use_again_when_something_was_removed() {
         assert!(files < 96, "more was written than there is room for");
     };
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    assert!(files > 16, "{files} MiB are little");
+    assert!(files > 16, "only {files} MiB were written");
     for number in 0..files / 2 {
         assert!(fs::read(at.join(format!("{number}"))).unwrap() == mebibyte);
         fs::remove_file(at.join(format!("{number}"))).unwrap();

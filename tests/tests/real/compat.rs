@@ -1,10 +1,10 @@
-//! Volumes that the first released program has made open whole, for ever.
+//! Compatibility with volumes created by version 0.1.
 //!
-//! `volumes/` has two of them, which `fill.py` has filled: one that everybody had left, and a copy
-//! of the same while its server and a mount were at work. `first.list` is what `list.py` said of
-//! both then. They are never made anew.
+//! `volumes/` has two images, filled by `fill.py`: one after a clean shutdown, and a copy taken
+//! while its server and a mount were running. `first.list` is the output of `list.py` for both. The
+//! images are never regenerated.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::failure::journals::has_journal;
@@ -22,14 +22,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-/// Both are the same volume to this host, which lets one server at a time use it.
+/// Both images have the same identity, and a host runs only one server for a volume's slot.
 static VOLUME: Mutex<()> = Mutex::new(());
 
 fn volumes() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("volumes")
 }
 
-/// The volume that is packed in this file.
+/// Unpacks an image.
 fn unpacked(name: &str) -> Option<Volume> {
     let volume = Volume::empty()?;
     let unpack =
@@ -47,7 +47,7 @@ fn outrider(volume: &Volume, args: &[&str]) {
     assert!(output.status.success(), "{args:?}: {output:?}");
 }
 
-/// All is there as it was.
+/// Asserts that the mount's contents match `first.list`.
 fn shows_what_it_held(at: &Path) {
     let listed = Command::new("python3").arg(volumes().join("list.py")).arg(at).output().unwrap();
     let (listed, wanted) = (
@@ -61,7 +61,7 @@ fn shows_what_it_held(at: &Path) {
     assert_eq!(listed.lines().count(), wanted.lines().count());
 }
 
-/// The same, and it can be changed, and is whole afterwards.
+/// Mounts the volume, compares its contents, and changes it.
 fn holds_what_it_held(volume: &Volume) {
     let (mount, at) = volume.mount("at");
     shows_what_it_held(&at);
@@ -72,7 +72,7 @@ fn holds_what_it_held(volume: &Volume) {
 }
 
 #[test]
-fn a_volume_of_the_first_format_opens_unchanged() {
+fn old_volume_opens_unchanged() {
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     outrider(&volume, &["check"]);
@@ -83,7 +83,7 @@ fn a_volume_of_the_first_format_opens_unchanged() {
 }
 
 #[test]
-fn a_copy_of_a_volume_of_the_first_format_in_use_opens_when_its_users_are_vouched_for() {
+fn old_crashed_volume_opens_after_manual_fence() {
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("crashed.xz") else { return };
     outrider(&volume, &["check"]);
@@ -98,7 +98,7 @@ fn a_copy_of_a_volume_of_the_first_format_in_use_opens_when_its_users_are_vouche
 }
 
 #[test]
-fn a_copy_of_a_volume_of_the_first_format_in_use_is_read_as_it_is() {
+fn old_crashed_volume_mounts_as_snapshot() {
     let Some(volume) = unpacked("crashed.xz") else { return };
     let before = fs::read(volume.device()).unwrap();
     let (mount, at) = volume.mount_with("at", "snapshot");
@@ -107,9 +107,9 @@ fn a_copy_of_a_volume_of_the_first_format_in_use_is_read_as_it_is() {
     assert!(fs::read(volume.device()).unwrap() == before, "it has changed");
 }
 
-/// Where a mount of a released program may be at work beside new ones, nobody may rely on lists.
+/// ACLs are off until enabled, because a version 0.1 client would not enforce them.
 #[test]
-fn a_volume_of_before_has_lists_once_it_is_told_to() {
+fn tune_enables_acls_on_old_volume() {
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     let listed = |expected: Result<(), Errno>| {
@@ -140,10 +140,10 @@ fn a_volume_of_before_has_lists_once_it_is_told_to() {
 }
 
 #[test]
-fn a_volume_of_before_has_journals_once_it_is_told_to_and_keeps_released_programs_out() {
+fn tune_enables_journals_and_excludes_old_versions() {
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
-    // The released program reads this field before all others, and ends if any bit of it is set.
+    // Version 0.1 reads this field first, and exits if any bit is set.
     let incompat = || {
         let mut field = [0; 8];
         File::open(volume.device()).unwrap().read_exact_at(&mut field, 16 * 4096 + 144).unwrap();

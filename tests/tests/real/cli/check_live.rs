@@ -1,9 +1,9 @@
-//! `check` on a volume that kernel mounts work on: the leader keeps for it what it reads, so it
-//! finds a state that is whole, in its first attempt, even if it is stopped for a while; and when
-//! all is over it finds what the mounts have left there. If it is stopped for longer than the
-//! leader keeps anything, or the leader dies, it still finds a state that is whole.
+//! `check` on a volume in use. The leader pins the root that the check reads, so the first attempt
+//! finds a consistent state even if the check is paused for a while. After the workload, the check
+//! counts the inodes that the mounts left. If the pin expires or the leader dies, the check still
+//! finds a consistent state.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{Process, memory_dir, program, until, unused_port};
@@ -19,12 +19,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const ROUNDS: u32 = 24;
-/// Bytes that a check has read when it has begun, and not ended.
+/// The bytes that a check has read when it has started but not finished.
 const MIDWAY: u64 = 600_000;
-/// Longer than a leader keeps anything for somebody who doesn't ask.
+/// Longer than a pin lasts without renewal.
 const LONGER_THAN_PINS: Duration = Duration::from_secs(17);
 
-/// A mount that is gone with this, whatever comes.
+/// A mount, killed and unmounted on drop.
 struct Mount {
     process: Process,
     at: PathBuf,
@@ -49,7 +49,7 @@ impl Drop for Mount {
     }
 }
 
-/// Whether there are mounts here; says so if there are none.
+/// Whether this machine can mount. Prints a skip note if not.
 fn has_mounts() -> bool {
     let has = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
     if !has {
@@ -58,7 +58,7 @@ fn has_mounts() -> bool {
     has
 }
 
-/// A volume with so many voters.
+/// Creates a volume with this many quorum slots.
 fn make(device: &Path, voters: u16) {
     let mut mkfs = Command::new(program());
     mkfs.args(["mkfs", "-s", "256M"]);
@@ -77,7 +77,7 @@ fn check(device: &Path) -> Output {
     Command::new(program()).args(["check", "--json"]).arg(device).output().unwrap()
 }
 
-/// A check that is stopped somewhere in the middle.
+/// Starts a check and pauses it midway.
 fn check_stopped_midway(device: &Path) -> Child {
     let midway = || {
         let mut check = Command::new(program());
@@ -102,21 +102,21 @@ fn go_on(check: Child) -> Output {
     check.wait_with_output().unwrap()
 }
 
-/// Nothing is wrong with what was seen, whoever kept it.
+/// Asserts that the check compared all items and found no error, with or without a pin.
 fn is_clean(output: &Output) {
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((&report["clean"], &report["items_compared"]), (&true.into(), &true.into()));
 }
 
-/// The same, stopped for longer than the mounts take to change everything.
+/// Runs a check that is paused for longer than the mounts need to change everything.
 fn check_stopped(device: &Path) -> Output {
     let mut check = Command::new(program());
     check.args(["check", "--json"]).arg(device).stdout(Stdio::piped()).stderr(Stdio::piped());
     let check = check.spawn().unwrap();
     let pid = Pid::from_child(&check);
     thread::sleep(Duration::from_millis(60));
-    // It may have ended.
+    // It may have exited.
     if kill_process(pid, Signal::STOP).is_ok() {
         thread::sleep(Duration::from_millis(1500));
         kill_process(pid, Signal::CONT).unwrap();
@@ -124,7 +124,7 @@ fn check_stopped(device: &Path) -> Output {
     check.wait_with_output().unwrap()
 }
 
-/// Whether a state was seen that is whole, and in how many attempts.
+/// Asserts that the check found a consistent, pinned state. Returns its number of attempts.
 fn attempts(output: &Output) -> u64 {
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -132,7 +132,7 @@ fn attempts(output: &Output) -> u64 {
     report["attempts"].as_u64().unwrap()
 }
 
-/// Does some of everything that changes a volume.
+/// Performs every kind of change to a volume.
 fn work(top: &Path, round: u32) {
     let dir = top.join(format!("dir{}", round % 3)).join(format!("sub{round}"));
     fs::create_dir_all(&dir).unwrap();
@@ -166,7 +166,7 @@ fn work(top: &Path, round: u32) {
     File::open(top).unwrap().sync_all().unwrap();
 }
 
-/// Inodes below a directory, each once.
+/// The inode numbers below a directory.
 fn inodes(top: &Path) -> std::collections::BTreeSet<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut found = std::collections::BTreeSet::new();
@@ -180,7 +180,7 @@ fn inodes(top: &Path) -> std::collections::BTreeSet<u64> {
 }
 
 #[test]
-fn a_volume_in_use_is_seen_whole_at_the_first_attempt() {
+fn volume_in_use_is_consistent_at_first_attempt() {
     if !has_mounts() {
         return;
     }
@@ -194,7 +194,7 @@ fn a_volume_in_use_is_seen_whole_at_the_first_attempt() {
     let checked = thread::scope(|scope| {
         let watching = scope.spawn(|| {
             let mut checked = Vec::new();
-            // As many as it takes to have tried each way.
+            // Run each variant of the check at least once.
             while !done.load(Ordering::Relaxed) || checked.len() <= 3 {
                 let output = match checked.len() % 4 {
                     3 => check_stopped(&device),
@@ -211,7 +211,7 @@ fn a_volume_in_use_is_seen_whole_at_the_first_attempt() {
                 (0..ROUNDS).for_each(|round| work(&top, round));
             });
         }
-        // Both that work are over when their directories are complete.
+        // A worker is almost done when its directory for this round exists.
         let last = format!("renamed{}", ROUNDS - 2);
         for (mount, name) in mounts.iter().zip(["a", "b"]) {
             until("all is done", || mount.at.join(name).join(&last).exists().then_some(()));
@@ -225,11 +225,11 @@ fn a_volume_in_use_is_seen_whole_at_the_first_attempt() {
         mount.process.stop();
     }
     server.stop();
-    // Nobody leads, and nobody is needed.
+    // The check needs no leader.
     let output = check(&device);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    // The root directory is nobody's entry.
+    // The root directory has no entry.
     assert_eq!(report["counts"]["inodes"], there + 1, "{report}");
     assert_eq!(report["items_compared"], true);
     assert_eq!(report["pinned"], false);

@@ -1,5 +1,5 @@
-//! What operators and their machines do wrong is told in one line, with its cause, before anything
-//! is done.
+//! Operator and configuration errors: each is reported in one line, with its cause, before any
+//! change.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Runs what is refused: with this status, and one line that has all of these.
+/// Asserts that the command exits with `status` and one line that contains all of `says`.
 fn refused(command: &mut Command, status: i32, says: &[&str]) {
     let output = command.output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
@@ -37,24 +37,24 @@ fn made() -> (TempDir, String, u16) {
 }
 
 #[test]
-fn values_that_can_not_be_are_named_with_those_that_can() {
+fn invalid_values_are_reported_with_valid_range() {
     let (_dir, volume, _) = made();
     let both = ["-Q", "0,10.0.0.1,7000", "-Q", "3,10.0.0.1,7000"];
     for command in ["mkfs", "tune"] {
         let says = ["slots 0 and 3 both have 10.0.0.1:7000"];
         refused(outrider(&[command]).args(both).arg(&volume), 2, &says);
-        let says = ["--recovery-ms is at least 11000 with a lease of 1000 ms, not 10999"];
+        let says = ["--recovery-ms must be at least 11000 with a lease of 1000 ms, not 10999"];
         refused(&mut outrider(&[command, "--recovery-ms", "10999", &volume]), 2, &says);
-        let says = ["--lease-ms is from 100 to 60000, not 99"];
+        let says = ["--lease-ms must be from 100 to 60000, not 99"];
         refused(&mut outrider(&[command, "--lease-ms", "99", &volume]), 2, &says);
     }
     refused(&mut outrider(&["mkfs", "-s", "100MB", &volume]), 2, &["write 100M for 100 MiB"]);
     refused(&mut outrider(&["print", &volume, "roof"]), 2, &["'roof'", "super, quorum, roots"]);
-    refused(&mut outrider(&["mkfs", "/dev/absent"]), 1, &["lsblk lists the devices that do"]);
+    refused(&mut outrider(&["mkfs", "/dev/absent"]), 1, &["lsblk lists the block devices"]);
 }
 
 #[test]
-fn who_makes_a_volume_for_one_host_only_is_told() {
+fn mkfs_warns_about_loopback_address() {
     let dir = memory_dir();
     let volume = dir.path().join("v");
     let made = outrider(&["mkfs", "-s", "64M"]).arg(&volume).output().unwrap();
@@ -63,21 +63,21 @@ fn who_makes_a_volume_for_one_host_only_is_told() {
 }
 
 #[test]
-fn a_device_that_holds_something_else_is_told_by_what_it_holds() {
+fn foreign_signature_is_named_in_error() {
     let dir = memory_dir();
     let file = dir.path().join("disk");
     File::create(&file).unwrap().set_len(64 << 20).unwrap();
     let name = file.to_str().unwrap();
-    refused(&mut outrider(&["status", name]), 1, &["no Outrider volume; outrider mkfs makes one"]);
+    refused(&mut outrider(&["status", name]), 1, &["no Outrider volume; outrider mkfs creates one"]);
     let disk = File::options().write(true).open(&file).unwrap();
     disk.write_all_at(b"EFI PART", 512).unwrap();
-    let says = ["holds a GPT partition table, and no Outrider volume"];
+    let says = ["holds a GPT partition table, not an Outrider volume"];
     refused(&mut outrider(&["server", "--slot", "0", name]), 1, &says);
     refused(&mut outrider(&["check", name]), 8, &says);
 }
 
 #[test]
-fn devices_that_can_not_hold_a_volume_are_left_alone() {
+fn unsuitable_devices_are_rejected() {
     let (_dir, volume, _) = made();
     let Some(device) = LoopDevice::with(Path::new(&volume), &["--read-only"]) else { return };
     let name = device.name();
@@ -88,12 +88,12 @@ fn devices_that_can_not_hold_a_volume_are_left_alone() {
     let options = ["--sector-size", "8192"];
     let Some(device) = LoopDevice::with(Path::new(&volume), &options) else { return };
     for args in [&["mkfs", "-f"][..], &["status"], &["server", "--slot", "0"]] {
-        refused(outrider(args).arg(device.name()), 1, &["blocks of 8192 bytes", "4096 or fewer"]);
+        refused(outrider(args).arg(device.name()), 1, &["size of 8192 bytes", "maximum is 4096"]);
     }
 }
 
 #[test]
-fn a_mount_names_what_is_missing_and_ends_as_its_caller_expects() {
+fn mount_errors_name_cause_and_use_callers_exit_code() {
     if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
         println!("skipped: needs root and /dev/fuse");
         return;
@@ -112,10 +112,10 @@ fn a_mount_names_what_is_missing_and_ends_as_its_caller_expects() {
     let mut server = Process::start(&mut outrider(&["server", "--slot", "0", &volume]));
     server.hear("listens at");
     server.kill();
-    mount(&[&format!("127.0.0.1:{port}"), "it has ended"]);
+    mount(&[&format!("127.0.0.1:{port}"), "either it is down"]);
     refused(Command::new(&helper).arg(&volume), 1, &["<DIR>"]);
 
-    // Below /dev, the volume would be gone as well.
+    // The volume must not be below /dev, which is about to be hidden.
     let elsewhere = tempfile::tempdir().unwrap();
     let file = elsewhere.path().join("v");
     fs::copy(&volume, &file).unwrap();
@@ -125,7 +125,7 @@ fn a_mount_names_what_is_missing_and_ends_as_its_caller_expects() {
 }
 
 #[test]
-fn who_may_not_read_the_device_is_told_who_may() {
+fn unreadable_device_error_suggests_root() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: needs root");
         return;

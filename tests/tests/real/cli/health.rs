@@ -1,6 +1,6 @@
-//! What `outrider status` says first: how the volume is, and what to do.
+//! The verdict of `outrider status`: the volume's health and the remedy.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::loop_device::LoopDevice;
@@ -14,14 +14,14 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// What monitoring sees: the status of the process, and what it prints.
+/// The exit code and output of `status --brief`.
 fn brief(volume: &Volume) -> (i32, String) {
     let output = Command::new(program()).args(["status", "--brief"]).arg(volume.device()).output();
     let output = output.unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
-/// Waits until it ends so, with these words in the first line.
+/// Waits for this exit code, with `words` in the first line.
 fn await_verdict(volume: &Volume, status: i32, words: &str) {
     until(words, || {
         let (ended, text) = brief(volume);
@@ -29,39 +29,47 @@ fn await_verdict(volume: &Volume, status: i32, words: &str) {
     });
 }
 
-/// Waits until one of the lines has these words.
+/// Waits until any line contains `words`.
 fn await_reason(volume: &Volume, words: &str) {
     until(words, || brief(volume).1.contains(words).then_some(()));
 }
 
 #[test]
-fn the_first_line_says_what_is_wrong() {
+fn verdict_names_the_problem() {
     let Some(volume) = Volume::of_voters("64M", 2, 30_000) else { return };
-    await_verdict(&volume, 2, "down: no server listens; start one: on the host with 127.0.0.1");
+    await_verdict(&volume, 2, "down: no server is running; on the host with address 127.0.0.1");
     let mut server = volume.serve();
     let mut other = Command::new(program());
     let mut other = Process::start(other.args(["server", "--slot", "1"]).arg(volume.device()));
-    await_verdict(&volume, 0, "healthy: no mounts");
+    await_verdict(&volume, 0, "healthy: no clients");
     let (mut mount, at) = volume.mount("at");
-    await_verdict(&volume, 0, "healthy: 1 mount works");
-    // Here it is known why; others see silence, before a mount is given up.
+    await_verdict(&volume, 0, "healthy: 1 client active");
+    // The leader's row and the client's row show the version and the features.
+    until("status shows both versions", || {
+        let output = Command::new(program()).arg("status").arg(&at).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let cells = concat!(" ", env!("CARGO_PKG_VERSION"), " acls,journals ");
+        (words.matches(cells).count() == 2).then_some(())
+    });
+    // This host sees the cause. Other hosts see only an unresponsive client until its eviction.
     mount.process.signal(Signal::STOP);
-    let cure = format!("{} hangs, as its process is stopped; `kill -CONT ", at.display());
+    let cure = format!("{} is hung because its process is paused; resume it with `kill -CONT ", at.display());
     await_verdict(&volume, 1, &format!("{cure}{}`", mount.process.id()));
-    await_reason(&volume, &format!(":{} is silent, and cut off in", at.display()));
+    await_reason(&volume, &format!(":{} is unresponsive and will be evicted in", at.display()));
     other.kill();
     await_reason(&volume, "the server of slot 1");
     mount.process.signal(Signal::CONT);
     await_verdict(&volume, 1, "the server of slot 1");
-    // The leader knows nothing any more of one that is proven gone.
+    // The leader forgets a fenced client, so only this host can report the dead mount.
     mount.process.kill();
-    await_verdict(&volume, 1, &format!("the mount at {} has died", at.display()));
+    await_verdict(&volume, 1, &format!("the mount at {} is dead", at.display()));
     drop(mount);
     server.stop();
 }
 
 #[test]
-fn a_volume_without_room_and_a_mount_that_may_still_write_are_told_of() {
+fn full_volume_and_unfenced_client_are_reported() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (full, at) = volume.mount("full");
@@ -69,40 +77,40 @@ fn a_volume_without_room_and_a_mount_that_may_still_write_are_told_of() {
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     await_verdict(&volume, 1, "degraded: the volume is full: delete files");
     std::fs::remove_file(at.join("file")).unwrap();
-    await_verdict(&volume, 0, "healthy: 1 mount works");
-    // As if its host had died: nobody sees it end.
-    let (mut dies, at) = volume.mount_with("dies", "nowitness");
+    await_verdict(&volume, 0, "healthy: 1 client active");
+    // Simulates a host crash: no watchdog reports the exit.
+    let (mut dies, at) = volume.mount_with("dies", "nowatchdog");
     std::fs::write(at.join("file"), "something").unwrap();
     std::fs::File::open(at.join("file")).unwrap().sync_all().unwrap();
     dies.process.kill();
     drop(dies);
-    await_verdict(&volume, 1, "are kept back until it is known to be gone");
+    await_verdict(&volume, 1, "is evicted but not fenced");
     full.stop();
     server.stop();
 }
 
-/// What nobody's block says can't be known while one of them is damaged.
+/// No leader can be elected while a quorum block is corrupt, because its claim is unknown.
 #[test]
-fn who_can_not_be_elected_is_told_of_with_the_cure() {
+fn corrupt_quorum_block_is_reported() {
     let Some(volume) = Volume::of_voters("64M", 2, 30_000) else { return };
     let block = std::fs::File::options().write(true).open(volume.device()).unwrap();
     let at = Slot::new(1).unwrap().blkno(QUORUM_BLKNO).0 * 4096;
     block.write_all_at(&[7; 4096], at).unwrap();
     let mut server = Command::new(program());
     let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(volume.device()));
-    server.hear("nobody can be elected");
-    await_verdict(&volume, 2, "down: no server can be elected: the block of slot 1");
+    server.hear("no leader can be elected");
+    await_verdict(&volume, 2, "down: no server can be elected: the quorum block of slot 1");
     server.stop();
 }
 
-/// The volume lies in a mount of another one, whose process is stopped again and again.
+/// The volume is stored in a mount of another volume, whose process is paused repeatedly.
 #[test]
-fn a_slow_device_is_told_of() {
+fn slow_device_is_reported() {
     let Some(beneath) = Volume::make("256M") else { return };
     let mut below = beneath.serve();
-    let (mount, at) = beneath.mount_with("at", "nowitness");
+    let (mount, at) = beneath.mount_with("at", "nowatchdog");
     std::fs::File::create_new(at.join("file")).unwrap().set_len(64 << 20).unwrap();
-    // A path in a mount would be taken for that mount's volume.
+    // A path inside a mount would select that mount's volume.
     let Some(device) = LoopDevice::over(&at.join("file")) else { return };
     let voter = format!("0,127.0.0.1,{}", unused_port());
     let mut mkfs = Command::new(program());
@@ -120,7 +128,7 @@ fn a_slow_device_is_told_of() {
         mount.process.signal(Signal::CONT);
         let output = status.unwrap().wait_with_output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        text.contains("to read a block of 4 KiB; look at it").then_some(())
+        text.contains("to read a 4 KiB block; check the device").then_some(())
     });
     server.stop();
     drop(device);
@@ -129,7 +137,7 @@ fn a_slow_device_is_told_of() {
 }
 
 #[test]
-fn who_watches_sees_it_again_and_again() {
+fn watch_repeats_the_verdict() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut watch = Command::new(program());
     watch.args(["status", "--watch", "--brief"]).arg(volume.device()).stdout(Stdio::piped());
@@ -138,7 +146,7 @@ fn who_watches_sees_it_again_and_again() {
     for _ in 0..2 {
         assert!(lines.next().unwrap().unwrap().starts_with("down: "));
     }
-    // Who goes away ends it.
+    // The command exits when its reader closes the pipe.
     drop(lines);
     assert_eq!(watch.wait().unwrap().code(), Some(2));
 }

@@ -1,6 +1,6 @@
-//! What the program prints as JSON is what the page on it has.
+//! The program's JSON output, compared with its reference page.
 //!
-//! The commands that ask a mount need user 0 and /dev/fuse, and say so where they are lacking.
+//! The commands that query a mount need root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::program;
@@ -17,13 +17,13 @@ use std::process::Command;
 const PAGE: &str = include_str!("../../../../docs/reference/json.md");
 const BLOCK: u64 = 4096;
 
-/// What the page says of a command.
+/// The page's section on a command.
 fn section(command: &str) -> &'static str {
     let (_, rest) = PAGE.split_once(&format!("\n## {command}\n")).unwrap();
     rest.split("\n## ").next().unwrap()
 }
 
-/// What stands between backquotes.
+/// The words between backquotes.
 fn named(text: &str) -> BTreeSet<&str> {
     text.lines().flat_map(|line| line.split('`').skip(1).step_by(2)).collect()
 }
@@ -35,7 +35,7 @@ fn rows<'t>(text: &'t str, heading: &str) -> BTreeSet<&'t str> {
     rows.flat_map(|row| named(row.split(" | ").next().unwrap())).collect()
 }
 
-/// The names of all fields, at any depth. Those that are numbers are no names.
+/// The names of all fields, at any depth, except numeric keys.
 fn fields(value: &Value) -> BTreeSet<&str> {
     match value {
         Value::Array(values) => values.iter().flat_map(fields).collect(),
@@ -47,14 +47,14 @@ fn fields(value: &Value) -> BTreeSet<&str> {
     }
 }
 
-/// What a command prints. Whether that is good news is not asked.
+/// A command's JSON output, whatever its exit code.
 fn printed(args: &[&str], at: &Path, more: &[&str]) -> Value {
     let output = Command::new(program()).args(args).arg("--json").arg(at).args(more).output();
     let output = output.unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args:?}: {output:?}"))
 }
 
-/// What a command prints has no field that the page lacks.
+/// Asserts that the page documents every field that the command prints.
 fn compare(args: &[&str], at: &Path, more: &[&str]) -> Value {
     let printed = printed(args, at, more);
     // Some fields are those of another command, which the section names.
@@ -68,12 +68,12 @@ fn compare(args: &[&str], at: &Path, more: &[&str]) -> Value {
 }
 
 #[test]
-fn findings_are_as_the_page_says() {
+fn check_findings_match_the_page() {
     let dir = tempfile::tempdir().unwrap();
     let volume = dir.path().join("v");
     let mkfs = Command::new(program()).args(["mkfs", "-s", "64M"]).arg(&volume).output();
     assert!(mkfs.unwrap().status.success());
-    // The super block: its spare says what it was.
+    // Corrupt the super block. The check continues with the spare.
     let file = fs::File::options().write(true).open(&volume).unwrap();
     file.write_all_at(&[0x5a; BLOCK as usize], SUPER_BLKNO.0 * BLOCK).unwrap();
     let report = compare(&["check"], &volume, &[]);
@@ -109,7 +109,7 @@ fn reports_have_no_field_that_the_page_lacks() {
     ] {
         assert!(!fields(&compare(args, &at, &[])).is_empty(), "{args:?}");
     }
-    // While the mount is recorded, and has something lent to it.
+    // Print while the client has a record and a loan.
     let device = volume.device();
     let all = compare(&["print"], &device, &[]);
     assert!(!all["clients"]["mounted"].as_array().unwrap().is_empty());

@@ -1,6 +1,6 @@
-//! What `outrider metrics` prints and serves.
+//! `outrider metrics`, on standard output and over HTTP.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{Process, program, until, unused_port};
@@ -13,7 +13,7 @@ use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-/// The value of the first metric whose line begins so.
+/// The value of the first metric whose line starts with `begins`.
 fn value(text: &str, begins: &str) -> f64 {
     let line = text.lines().find(|line| line.starts_with(begins));
     let line = line.unwrap_or_else(|| panic!("no {begins} in:\n{text}"));
@@ -58,7 +58,7 @@ fn check_format(text: &str) {
 }
 
 #[test]
-fn what_a_mount_and_its_volume_do_is_counted() {
+fn metrics_cover_mount_and_volume() {
     let Some(volume) = Volume::make("64M") else { return };
     assert_eq!(value(&metrics(&volume.device()), "outrider_up"), 0.0);
     let mut server = volume.serve();
@@ -80,7 +80,7 @@ fn what_a_mount_and_its_volume_do_is_counted() {
     server.stop();
 }
 
-/// What is answered to these bytes, as far as the connection lasts.
+/// Sends a request and reads the response until the connection closes.
 fn answer(port: u16, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let mut answer = String::new();
@@ -91,7 +91,7 @@ fn answer(port: u16, request: &[u8]) -> String {
 }
 
 #[test]
-fn they_are_served_to_whoever_asks_in_http() {
+fn metrics_are_served_over_http() {
     let Some(volume) = Volume::make("64M") else { return };
     let port = unused_port();
     let listen = || {
@@ -100,7 +100,7 @@ fn they_are_served_to_whoever_asks_in_http() {
         Process::start(&mut command)
     };
     let mut serves = listen();
-    serves.hear("metrics are at http://127.0.0.1:");
+    serves.hear("serving metrics at http://127.0.0.1:");
     let served = answer(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(served.starts_with("HTTP/1.1 200 OK\r\n") && served.contains("\noutrider_up{"));
     for (request, status) in [
@@ -112,11 +112,11 @@ fn they_are_served_to_whoever_asks_in_http() {
     ] {
         assert!(answer(port, request).starts_with(&format!("HTTP/1.1 {status} ")));
     }
-    // Whoever sends no text is let go, and holds nobody up.
+    // A peer that sends binary data is disconnected and delays no other peer.
     assert_eq!(answer(port, &[0xff; 40_000]), "");
     assert!(answer(port, b"GET /metrics HTTP/1.0\n\n").contains("\noutrider_up{"));
     let mut second = listen();
-    second.hear("cannot listen at 127.0.0.1:");
+    second.hear("cannot listen on 127.0.0.1:");
     assert_eq!(second.end().code(), Some(1));
     serves.kill();
 }
@@ -128,7 +128,7 @@ fn slow_peers_delay_no_scrape_and_are_disconnected() {
     let mut command = Command::new(program());
     command.args(["metrics", "--listen", &port.to_string()]).arg(volume.device());
     let mut server = Process::start(&mut command);
-    server.hear("metrics are at");
+    server.hear("serving metrics at");
     let connect = || {
         let mut peer = TcpStream::connect(("127.0.0.1", port)).unwrap();
         peer.write_all(b"GET /met").unwrap();
@@ -143,17 +143,17 @@ fn slow_peers_delay_no_scrape_and_are_disconnected() {
     let mut response = String::new();
     slow.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
-    until("the endless request is cut off", || endless.write_all(b"x").err());
+    until("the endless request is disconnected", || endless.write_all(b"x").err());
 }
 
-/// Pages of memory that a process has.
+/// The resident pages of a process.
 fn resident(pid: u32) -> u64 {
     let told = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap();
     told.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
 #[test]
-fn a_mount_serves_them_itself_and_takes_no_more_memory_for_it() {
+fn mount_serves_metrics_without_memory_growth() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let port = unused_port();
@@ -177,7 +177,7 @@ fn a_mount_serves_them_itself_and_takes_no_more_memory_for_it() {
         .unwrap();
     let said = String::from_utf8(second.stderr).unwrap();
     assert_eq!(
-        said.lines().filter(|line| line.contains("another process has that port")).count(),
+        said.lines().filter(|line| line.contains("the port is in use")).count(),
         1
     );
     mount.stop();
@@ -185,7 +185,7 @@ fn a_mount_serves_them_itself_and_takes_no_more_memory_for_it() {
 }
 
 #[test]
-fn a_mount_that_hangs_or_is_dead_is_not_waited_for() {
+fn hung_or_dead_mount_does_not_block_scrape() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("at");

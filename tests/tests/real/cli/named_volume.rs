@@ -1,4 +1,4 @@
-//! Volumes that are named by their label or UUID, and what udev is told of them.
+//! Volume lookup by label or UUID, and the properties reported to udev.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -8,14 +8,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-/// What it says, and its status.
+/// The command's output (standard error if it fails) and exit code.
 fn outrider(args: &[&str]) -> (String, Option<i32>) {
     let output = Command::new(program()).args(args).output().unwrap();
     let said = if output.status.success() { output.stdout } else { output.stderr };
     (String::from_utf8(said).unwrap(), output.status.code())
 }
 
-/// A volume in a file, on a block device.
+/// Creates a volume on a loop device over `file`.
 fn make(file: &Path, label: &str) -> Option<LoopDevice> {
     File::create(file).unwrap().set_len(64 << 20).unwrap();
     let device = LoopDevice::over(file)?;
@@ -24,11 +24,11 @@ fn make(file: &Path, label: &str) -> Option<LoopDevice> {
 }
 
 #[test]
-fn a_label_or_uuid_names_the_one_device_that_has_it() {
+fn label_or_uuid_selects_a_unique_device() {
     let dir = memory_dir();
     let label = format!("a label {}", std::process::id());
     let by_label = format!("LABEL={label}");
-    assert!(outrider(&["check", &by_label]).0.contains("no device of this host holds"));
+    assert!(outrider(&["check", &by_label]).0.contains("no device on this host holds"));
     let Some(first) = make(&dir.path().join("first"), &label) else { return };
     let (said, status) = outrider(&["check", &by_label]);
     assert!(status == Some(0) && said.starts_with(&format!("{} is clean", first.name())), "{said}");
@@ -45,7 +45,7 @@ fn a_label_or_uuid_names_the_one_device_that_has_it() {
 }
 
 #[test]
-fn programs_that_know_no_volumes_see_that_something_is_here() {
+fn blkid_sees_the_device_as_used() {
     let dir = memory_dir();
     let file = dir.path().join("v");
     let name = file.to_str().unwrap();
@@ -54,15 +54,15 @@ fn programs_that_know_no_volumes_see_that_something_is_here() {
     assert_eq!(blkid(), b"");
     assert_eq!(outrider(&["mkfs", name]).1, Some(0));
     let said = String::from_utf8(blkid()).unwrap();
-    // A partition table, and no file system that anybody would mount.
+    // blkid sees a partition table, and no mountable file system.
     assert!(said.contains("PTTYPE=") && !said.contains(" TYPE="), "{said}");
-    // What is made anew is told by what it is.
+    // mkfs recognizes the volume behind that marker.
     let (said, status) = outrider(&["mkfs", name]);
     assert!(status == Some(1) && said.contains("an Outrider volume"), "{said}");
 }
 
 #[test]
-fn udev_is_told_of_volumes_and_of_nothing_else() {
+fn udev_probe_reports_only_volumes() {
     let dir = memory_dir();
     let file = dir.path().join("v");
     let name = file.to_str().unwrap();
@@ -81,7 +81,7 @@ fn udev_is_told_of_volumes_and_of_nothing_else() {
             "ID_FS_LABEL_ENC=x\\x0aID_FS_TYPE=ext4\\x20\u{e9}",
         ]
     );
-    // Damaged it is found by no name, and is no free space either.
+    // A corrupt volume has no label or UUID, but is still reported as a file system.
     File::options().write(true).open(&file).unwrap().write_all_at(&[9], 0x10040).unwrap();
     assert_eq!(probe().0, "ID_FS_TYPE=outrider\nID_FS_USAGE=filesystem\n");
 }

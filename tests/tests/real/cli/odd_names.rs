@@ -1,6 +1,6 @@
-//! Labels, names of hosts and paths stay text wherever the program shows them.
+//! Escaping of labels, host names and paths in all output.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, program, unused_port};
@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::process::Command;
 
-/// It would clear the screen in two ways, turn the line round, and begin another.
+/// Unescaped, this would clear the screen in two ways, reverse the text, and start a new line.
 const ODD: &str = "odd\x1b[2J\u{9b}2J\u{202e}\r\nforged";
 
 fn assert_text(said: &str) {
@@ -27,7 +27,7 @@ fn shown(words: &[&str]) -> String {
 }
 
 #[test]
-fn no_name_does_anything_to_a_terminal_a_log_or_a_metric() {
+fn names_are_escaped_in_output_logs_and_metrics() {
     let Some(volume) = Volume::empty() else { return };
     let paths = [volume.at("dev").join(ODD), volume.at(ODD), volume.at(ODD).join(ODD)];
     let [device, at, file] = paths.each_ref().map(|path| path.to_str().unwrap());

@@ -1,6 +1,5 @@
-//! The program `outrider` as people run it: volumes are made, shown and checked; what can't be done
-//! is refused in one line; damage is found where it is; and a reader that shares no code with it
-//! agrees on what the bytes mean.
+//! The offline commands: `mkfs`, `print` and `check`. Errors take one line, corruption is reported
+//! with its block, and an independent reader agrees on the format.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -28,7 +27,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-/// Runs it; what it wrote, when all went well.
+/// Runs a command that must succeed. Returns its output.
 fn succeed(dir: &Path, args: &[&str]) -> String {
     let output = outrider(dir, args);
     assert_eq!(output.status.code(), Some(0), "{args:?}: {}", text(&output.stderr));
@@ -40,7 +39,7 @@ fn report(dir: &Path, args: &[&str]) -> Value {
     serde_json::from_str(&succeed(dir, args)).unwrap()
 }
 
-/// Runs what is refused: with this status, and one line that says this.
+/// Asserts that the command exits with `status` and one line that contains `says`.
 fn refused(dir: &Path, args: &[&str], status: i32, says: &str) {
     let output = outrider(dir, args);
     let said = text(&output.stderr);
@@ -70,7 +69,7 @@ fn content(dir: &Path, name: &str) -> (u64, Vec<(u64, Vec<u8>)>) {
 }
 
 #[test]
-fn a_volume_is_made_shown_and_clean() {
+fn new_volume_prints_and_checks_clean() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let uuid = "01234567-89ab-4def-8123-456789abcdef";
@@ -118,12 +117,12 @@ fn a_volume_is_made_shown_and_clean() {
 }
 
 #[test]
-fn a_new_volume_differs_from_the_last_and_replaces_it_wholly() {
+fn mkfs_replaces_volume_and_identity() {
     let dir = made();
     let dir = dir.path();
     let identity = |dir| report(dir, &["print", "--json", "v", "super"])["super"].clone();
     let first = identity(dir);
-    // Something behind the fixed blocks, and a stale root, must not matter.
+    // Old data after the fixed blocks, and a stale root, must not matter.
     open(dir, "v").write_all_at(&[0x5a; 4096], 300 * BLOCK).unwrap();
     succeed(dir, &["mkfs", "-f", "v"]);
     let second = identity(dir);
@@ -136,7 +135,7 @@ fn a_new_volume_differs_from_the_last_and_replaces_it_wholly() {
 }
 
 #[test]
-fn mkfs_refuses_what_holds_something_is_too_small_or_in_use() {
+fn mkfs_rejects_occupied_small_or_busy_device() {
     let dir = made();
     let dir = dir.path();
     let holding = |at: u64, bytes: &[u8]| {
@@ -176,18 +175,18 @@ fn mkfs_refuses_what_holds_something_is_too_small_or_in_use() {
     let held = open(dir, "v");
     rustix::fs::flock(&held, FlockOperation::LockExclusive).unwrap();
     refused(dir, &["mkfs", "-f", "v"], 1, "in use");
-    assert!(!dir.join("fresh").exists(), "nothing is made before all was looked at");
+    assert!(!dir.join("fresh").exists(), "mkfs created the file before its checks");
     assert_eq!(content(dir, "v"), before);
     assert!(content(dir, "small").1.is_empty());
 }
 
 #[test]
-fn a_device_that_somebody_only_looks_at_is_waited_for() {
+fn briefly_locked_device_is_waited_for() {
     const MOMENT: Duration = Duration::from_secs(1);
     let dir = made();
     let dir = dir.path();
     let Some(device) = LoopDevice::over(&dir.join("v")) else { return };
-    // As udev does when it was told that something has written to a disk.
+    // udev locks a disk like this after a write event.
     let look = |how: FlockOperation| {
         let (began, looked_at) = (Instant::now(), File::open(&device.0).unwrap());
         rustix::fs::flock(&looked_at, how).unwrap();
@@ -203,7 +202,7 @@ fn a_device_that_somebody_only_looks_at_is_waited_for() {
         assert!(began.elapsed() >= MOMENT, "{args:?}");
     }
     let began = look(FlockOperation::LockExclusive);
-    // Whether its port is free doesn't matter.
+    // The server need not be able to listen.
     let mut server = Command::new(program());
     server.args(["server", "--slot", "0", device.name()]);
     let mut server = Process::start(&mut server);
@@ -214,7 +213,7 @@ fn a_device_that_somebody_only_looks_at_is_waited_for() {
 }
 
 #[test]
-fn a_command_line_that_is_wrong_gets_one_line_and_the_right_status() {
+fn usage_errors_have_one_line_and_right_exit_code() {
     let dir = made();
     let dir = dir.path();
     refused(dir, &[], 2, "a command is missing");
@@ -222,26 +221,26 @@ fn a_command_line_that_is_wrong_gets_one_line_and_the_right_status() {
     refused(dir, &["resize", "v"], 2, "unrecognized subcommand 'resize'");
     refused(dir, &["mkfs", "-s", "12X", "v"], 2, "not a size");
     refused(dir, &["mkfs", "-U", "12", "v"], 2, "hexadecimal");
-    refused(dir, &["mkfs", "-L", &"x".repeat(65), "v"], 2, "at most 64");
+    refused(dir, &["mkfs", "-L", &"x".repeat(65), "v"], 2, "the maximum is 64");
     for voter in ["7,1.2.3.4,5", "0,host,5", "0,1.2.3.4,0", "0,0.0.0.0,5", "0,224.0.0.1,5", "0,1"] {
         refused(dir, &["mkfs", "-Q", voter, "v"], 2, "0,10.0.0.1,12345");
     }
     refused(dir, &["mkfs", "-Q", "1,::1,5", "-Q", "1,::1,6", "v"], 2, "slot 1 is given twice");
     refused(dir, &["print", "v", "locks"], 2, "outrider status PATH shows");
     refused(dir, &["print", "v", "items", "3.1"], 2, "six numbers");
-    refused(dir, &["print", "v", "super", "1"], 2, "nothing else takes more");
+    refused(dir, &["print", "v", "super", "1"], 2, "other sections take no arguments");
     refused(dir, &["print", "v", "segment"], 2, "segment takes NR");
     refused(dir, &["print", "v", "segment", "9"], 1, "no run 9");
     refused(dir, &["check"], 16, "<DEVICE>");
     refused(dir, &["check", "--what", "v"], 16, "--what");
-    refused(dir, &["check", "--repair", "v"], 16, "not possible yet");
+    refused(dir, &["check", "--repair", "v"], 16, "not implemented");
     refused(dir, &["check", "absent"], 8, "cannot open absent");
     refused(dir, &["print", "absent"], 1, "cannot open absent");
     succeed(dir, &["check", "v"]);
 }
 
 #[test]
-fn what_is_no_volume_or_no_whole_one_is_refused_and_left_as_it_is() {
+fn invalid_volume_is_rejected_unchanged() {
     let change = |change: fn(&File), check: i32, says: &str| {
         let dir = made();
         let dir = dir.path();
@@ -257,16 +256,16 @@ fn what_is_no_volume_or_no_whole_one_is_refused_and_left_as_it_is() {
     };
     change(|file| file.set_len(0).unwrap(), 8, "holds no Outrider volume");
     change(|file| file.set_len(60_000).unwrap(), 8, "holds no Outrider volume");
-    change(|file| file.set_len(100_000).unwrap(), 8, "give the device back the size");
+    change(|file| file.set_len(100_000).unwrap(), 8, "restore the device's size");
     change(|file| file.write_all_at(&[0; 4096], 16 * BLOCK).unwrap(), 8, "holds no Outrider");
-    change(|file| file.set_len(40 << 20).unwrap(), 8, "give the device back the size");
-    change(|file| file.write_all_at(&[9], 16 * BLOCK + 60).unwrap(), 4, "is damaged (checksum)");
-    change(|file| reseal_super(file, 144), 8, "features that this program doesn't know");
+    change(|file| file.set_len(40 << 20).unwrap(), 8, "restore the device's size");
+    change(|file| file.write_all_at(&[9], 16 * BLOCK + 60).unwrap(), 4, "is corrupt (checksum)");
+    change(|file| reseal_super(file, 144), 8, "features that this version does not support");
     // The recovery window: 560 ms.
-    change(|file| reseal_super(file, 233), 8, "times that contradict each other");
+    change(|file| reseal_super(file, 233), 8, "has inconsistent timeouts");
 }
 
-/// Sets a byte of the super block, and makes its checksum right again.
+/// Sets a byte of the super block and recomputes the checksum.
 fn reseal_super(file: &File, at: usize) {
     let mut block = [0; 4096];
     file.read_exact_at(&mut block, 16 * BLOCK).unwrap();
@@ -277,7 +276,7 @@ fn reseal_super(file: &File, at: usize) {
 }
 
 #[test]
-fn planted_damage_is_found_with_its_name_and_address() {
+fn corruption_is_reported_with_id_and_block() {
     let dir = made();
     let dir = dir.path();
     let all = report(dir, &["print", "--json", "v"]);
@@ -315,7 +314,7 @@ fn planted_damage_is_found_with_its_name_and_address() {
 }
 
 #[test]
-fn a_boot_is_told_at_once_that_a_volume_can_be_used_and_all_of_one_that_cannot() {
+fn boot_fsck_is_quick_unless_volume_is_unusable() {
     let dir = made();
     let dir = dir.path();
     symlink(program(), dir.join("fsck.outrider")).unwrap();
@@ -330,10 +329,10 @@ fn a_boot_is_told_at_once_that_a_volume_can_be_used_and_all_of_one_that_cannot()
         file.read_exact_at(&mut byte, blkno * BLOCK + 100).unwrap();
         file.write_all_at(&[byte[0] ^ 4], blkno * BLOCK + 100).unwrap();
     };
-    // Nobody needs the spare super block as long as the first is whole.
+    // The spare super block is not needed while the primary is valid.
     damage(spare_blkno(BLOCKS).0);
     let (status, said) = fsck(&["-a", "v"]);
-    assert!(status == 0 && said.contains("can be used"), "{status} {said}");
+    assert!(status == 0 && said.contains("is usable"), "{status} {said}");
     for whole in [&["-a", "-f", "v"][..], &["-f", "v"], &["v"]] {
         let (status, said) = fsck(whole);
         assert!(status == 4 && said.contains("E-SPARE"), "{whole:?}: {status} {said}");
@@ -349,7 +348,7 @@ fn a_boot_is_told_at_once_that_a_volume_can_be_used_and_all_of_one_that_cannot()
 }
 
 #[test]
-fn it_answers_by_other_names_and_describes_itself() {
+fn program_aliases_help_and_version_work() {
     let dir = made();
     let dir = dir.path();
     for name in ["mkfs.outrider", "fsck.outrider"] {
@@ -373,19 +372,21 @@ fn it_answers_by_other_names_and_describes_itself() {
     refused(dir, &["man", "absent"], 1, "cannot write manual pages");
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
-    assert!(succeed(dir, &["--version"]).starts_with("outrider "));
+    let version = env!("CARGO_PKG_VERSION");
+    let expected = format!("outrider {version}\nvolume features: acls, journals\n");
+    assert_eq!(succeed(dir, &["--version"]), expected);
 }
 
-/// As `outrider --help | head` has it.
+/// As in `outrider --help | head`.
 #[test]
-fn a_reader_that_has_gone_away_is_no_failure() {
+fn closed_output_pipe_is_no_error() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output = Command::new(program()).arg("--help").stdout(writer).output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
-/// The reader in Python; None, with a note, where there is no Python.
+/// Runs the independent reader. Prints a skip note and returns `None` without Python.
 fn independent(dir: &Path, name: &str) -> Option<Output> {
     let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
     match Command::new("python3").arg(reader).arg(name).current_dir(dir).output() {
@@ -399,13 +400,13 @@ fn independent(dir: &Path, name: &str) -> Option<Output> {
 }
 
 #[test]
-fn a_reader_of_another_hand_agrees() {
+fn independent_reader_agrees() {
     for size in ["64M", "65M", "1G", "3T"] {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         succeed(dir, &["mkfs", "-s", size, "-L", size, "v"]);
         if size == "3T" {
-            // Too many blocks to count one by one in Python: ours alone.
+            // Too many blocks for the Python reader, so only `check` runs.
             succeed(dir, &["check", "v"]);
             continue;
         }
@@ -439,12 +440,12 @@ fn a_reader_of_another_hand_agrees() {
 }
 
 #[test]
-fn the_reader_of_another_hand_sees_damage_too() {
+fn independent_reader_detects_corruption() {
     let dir = made();
     let dir = dir.path();
     let (_, blocks) = content(dir, "v");
     let file = open(dir, "v");
-    // The marker is for others.
+    // Only foreign programs read the marker block.
     for (blkno, block) in blocks.into_iter().filter(|(blkno, _)| *blkno != MARKER_BLKNO.0) {
         let at = blkno * BLOCK + 2000;
         file.write_all_at(&[block[2000] ^ 0x80], at).unwrap();

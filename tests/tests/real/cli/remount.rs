@@ -1,6 +1,6 @@
-//! A mount can be made to be only read, and to be written again, while it is in use.
+//! Remounting read-only and read-write while the mount is in use.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::program;
@@ -10,7 +10,7 @@ use std::io::ErrorKind::ReadOnlyFilesystem;
 use std::path::Path;
 use std::process::Command;
 
-/// What mount(8) has the program do, with what it knows from the table of mounts.
+/// Calls the program as mount(8) does, with the options from the mount table.
 fn remount(volume: &Volume, at: &Path, options: &str) -> Result<(), String> {
     let options = format!("{options},nosuid,relatime,user_id=0,group_id=0,allow_other,remount");
     let mut command = Command::new(program());
@@ -23,7 +23,7 @@ fn remount(volume: &Volume, at: &Path, options: &str) -> Result<(), String> {
 }
 
 #[test]
-fn a_mount_is_only_read_and_written_again_as_it_is_told() {
+fn remount_switches_between_ro_and_rw() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((mount, at), (reader, there)) = (volume.mount("at"), volume.mount_with("there", "ro"));

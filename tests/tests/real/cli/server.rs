@@ -1,5 +1,4 @@
-//! `outrider server` as people run it: it serves, is killed, stopped, doubled, pestered and given
-//! what it can't serve.
+//! `outrider server`: serving, kills, pauses, duplicate slots, invalid traffic and invalid volumes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{PATIENCE, Process, memory_dir, program, unused_port};
@@ -17,7 +16,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// A volume in the file `v`, with a server at a port nobody uses.
+/// A volume in the file `v`, with one quorum slot at a free port.
 struct Volume {
     dir: TempDir,
     port: u16,
@@ -44,14 +43,14 @@ impl Volume {
         OpenOptions::new().read(true).write(true).open(self.path()).unwrap()
     }
 
-    /// A server, which need not have come to anything yet.
+    /// Starts a server without waiting for it.
     fn start(&self) -> Process {
         let mut command = Command::new(program());
         command.args(["server", "--slot", "0", "v"]).current_dir(self.dir.path());
         Process::start(&mut command)
     }
 
-    /// A server that listens.
+    /// Starts a server and waits until it listens.
     fn serve(&self) -> Process {
         let mut server = self.start();
         server.hear("listens at");
@@ -73,11 +72,11 @@ impl Volume {
                 assert_eq!(status["voters"][0]["state"], "listening");
                 return;
             }
-            assert!(Instant::now() < deadline, "nobody answers: {status}");
+            assert!(Instant::now() < deadline, "no leader responds: {status}");
         }
     }
 
-    /// Refused in one line that says this, and the volume is as it was.
+    /// Asserts that the command fails with one line that contains `says`, and writes nothing.
     fn refuses(&self, args: &[&str], says: &str) {
         let before = std::fs::read(self.path()).unwrap();
         let output = self.outrider(args);
@@ -90,7 +89,7 @@ impl Volume {
 }
 
 #[test]
-fn who_manages_services_is_told_when_it_is_ready_and_how_it_stands() {
+fn sd_notify_reports_readiness_and_status() {
     let volume = volume();
     let at = volume.dir.path().join("manager");
     let manager = UnixDatagram::bind(&at).unwrap();
@@ -107,15 +106,15 @@ fn who_manages_services_is_told_when_it_is_ready_and_how_it_stands() {
         }
     };
     hear("READY=1");
-    hear("STATUS=leads in term");
+    hear("STATUS=leader in term");
     server.signal(Signal::TERM);
-    hear("STATUS=stops");
+    hear("STATUS=shutting down");
     assert!(server.end().success());
 }
 
-/// The journal is a file here, and known by its number.
+/// A file stands for the systemd journal. `JOURNAL_STREAM` names its device and inode.
 #[test]
-fn the_journal_hears_how_much_a_line_matters_and_people_get_as_many_as_they_ask_for() {
+fn journal_lines_have_priorities_and_follow_verbosity() {
     let volume = volume();
     let says = |options: &[&str]| -> Vec<String> {
         let at = volume.dir.path().join("journal");
@@ -140,13 +139,13 @@ fn the_journal_hears_how_much_a_line_matters_and_people_get_as_many_as_they_ask_
 }
 
 #[test]
-fn a_port_in_use_is_named_once_and_tried_until_it_is_free() {
-    const AT: &str = "can't listen at";
+fn busy_port_is_logged_once_and_retried() {
+    const AT: &str = "cannot listen on";
     let volume = volume();
     let taken = TcpListener::bind(("127.0.0.1", volume.port)).unwrap();
     let mut server = volume.start();
-    assert!(server.hear(AT).contains("another program has that port"));
-    // It tries each second.
+    assert!(server.hear(AT).contains("the port is in use"));
+    // The server retries every second.
     std::thread::sleep(Duration::from_millis(2500));
     let said = server.said();
     assert!(said.iter().any(|line| line.contains("serves in term")), "{said:?}");
@@ -159,7 +158,7 @@ fn a_port_in_use_is_named_once_and_tried_until_it_is_free() {
 }
 
 #[test]
-fn it_serves_answers_and_stops_in_good_order() {
+fn server_responds_and_shuts_down_cleanly() {
     let volume = volume();
     assert_eq!(volume.status().0, 3);
     let mut server = volume.serve();
@@ -178,7 +177,7 @@ fn it_serves_answers_and_stops_in_good_order() {
 }
 
 #[test]
-fn what_a_server_had_is_not_lost_to_its_successor_in_the_slot() {
+fn restart_in_same_slot_quarantines_nothing() {
     let volume = volume();
     volume.serve().stop();
     let mut server = volume.serve();
@@ -190,7 +189,7 @@ fn what_a_server_had_is_not_lost_to_its_successor_in_the_slot() {
 }
 
 #[test]
-fn it_serves_again_after_a_kill() {
+fn server_restarts_after_kill() {
     let volume = volume();
     let mut server = volume.serve();
     server.kill();
@@ -200,7 +199,7 @@ fn it_serves_again_after_a_kill() {
 }
 
 #[test]
-fn who_was_started_to_ignore_a_signal_serves_on() {
+fn inherited_ignored_signal_stays_ignored() {
     let volume = volume();
     let mut command = Command::new("sh");
     // As nohup(1) does it.
@@ -215,7 +214,21 @@ fn who_was_started_to_ignore_a_signal_serves_on() {
 }
 
 #[test]
-fn a_slot_in_use_is_refused_at_once_and_so_is_mkfs() {
+fn watchdog_is_disabled_by_either_flag() {
+    let volume = volume();
+    for flag in ["--no-watchdog", "--no-witness"] {
+        let mut command = Command::new(program());
+        command.args(["server", flag, "--slot", "0"]).arg(volume.path());
+        let mut server = Process::start(&mut command);
+        server.hear("listens at");
+        let children = format!("/proc/{0}/task/{0}/children", server.id());
+        assert_eq!(std::fs::read_to_string(children).unwrap(), "", "{flag}");
+        server.stop();
+    }
+}
+
+#[test]
+fn running_server_excludes_second_server_and_mkfs() {
     let volume = volume();
     let mut server = volume.start();
     server.hear("memory");
@@ -232,32 +245,32 @@ fn a_slot_in_use_is_refused_at_once_and_so_is_mkfs() {
 }
 
 #[test]
-fn who_is_stopped_past_its_lease_is_killed() {
+fn watchdog_kills_server_paused_past_its_lease() {
     let volume = volume();
     let mut server = volume.serve();
     server.signal(Signal::STOP);
     let status = server.end();
     assert_eq!(status.signal(), Some(9));
-    server.hear("is killed");
-    server.hear("has ended");
+    server.hear("watchdog killed process");
+    server.hear("has exited, and has no I/O in flight");
     volume.serve().stop();
 }
 
 #[test]
-fn who_loses_its_witness_ends_in_good_order() {
+fn server_shuts_down_cleanly_when_watchdog_exits() {
     let volume = volume();
     let mut server = volume.serve();
     let children = format!("/proc/{0}/task/{0}/children", server.id());
-    let witness: i32 = std::fs::read_to_string(children).unwrap().trim().parse().unwrap();
-    let witness = Pid::from_raw(witness).unwrap();
-    kill_process(witness, Signal::KILL).unwrap();
-    server.hear("its witness is gone");
+    let watchdog: i32 = std::fs::read_to_string(children).unwrap().trim().parse().unwrap();
+    let watchdog = Pid::from_raw(watchdog).unwrap();
+    kill_process(watchdog, Signal::KILL).unwrap();
+    server.hear("watchdog exited; restart the server");
     assert_eq!(server.end().code(), Some(1));
     assert_eq!(volume.status().1["voters"][0]["state"], "stopped");
 }
 
 #[test]
-fn it_may_have_as_many_connections_as_there_may_be_mounts() {
+fn open_file_limit_is_raised_for_all_clients() {
     let volume = volume();
     let mut command = Command::new("sh");
     let serve = "ulimit -S -n 50; exec \"$0\" server --slot 0 v";
@@ -267,19 +280,19 @@ fn it_may_have_as_many_connections_as_there_may_be_mounts() {
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let files: u32 = files.split_whitespace().next().unwrap().parse().unwrap();
-    // What it starts has the same limit, and may do something for each.
+    // Its children inherit the limit, and may do work for each possible descriptor.
     assert!((64..1024).contains(&files), "{files}");
     server.stop();
 }
 
 #[test]
-fn strangers_at_its_port_disturb_nobody() {
+fn invalid_connections_do_not_disturb_the_leader() {
     let volume = volume();
     let mut server = volume.serve();
     let connect = || TcpStream::connect(("127.0.0.1", volume.port)).unwrap();
     let mut held = Vec::new();
     for round in 0..30u32 {
-        // A port scan; rubbish; a record that says it is huge; half a record, and silence.
+        // A port scan, garbage, an oversized record, and a partial record followed by silence.
         drop(connect());
         let mut garbage = connect();
         let bytes: Vec<u8> =
@@ -295,20 +308,20 @@ fn strangers_at_its_port_disturb_nobody() {
     for stranger in &mut held {
         stranger.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut byte = [0; 512];
-        // It is left to itself, told to go, or its connection ends.
+        // The server may send a rejection before it closes the connection.
         while let Ok(1..) = stranger.read(&mut byte) {}
     }
     volume.assert_served();
-    assert_eq!(volume.status().1["leader"]["term"], "1.0", "it led all the time");
+    assert_eq!(volume.status().1["leader"]["term"], "1.0", "the leader never changed");
     server.stop();
     assert_eq!(volume.outrider(&["check", "v"]).status.code(), Some(0));
 }
 
 #[test]
-fn what_cannot_be_served_is_refused_and_left_as_it_is() {
+fn invalid_arguments_and_volumes_are_rejected_unchanged() {
     let volume = volume();
     let serve = ["server", "--slot", "0", "v"];
-    volume.refuses(&["server", "--slot", "1", "v"], "no server in slot 1; it has them in 0");
+    volume.refuses(&["server", "--slot", "1", "v"], "no server in slot 1; configured slots: 0");
     volume.refuses(&["server", "--slot", "7", "v"], "numbered from 0 to 6");
     volume.refuses(&["server", "v"], "--slot");
     volume.refuses(&["server", "--slot", "0", "--listen", "nowhere", "v"], "--listen");
@@ -327,7 +340,7 @@ fn what_cannot_be_served_is_refused_and_left_as_it_is() {
         file.write_all_at(&block, at).unwrap();
     };
     altered(1000, 1, false);
-    volume.refuses(&serve, "the super block of v is damaged");
+    volume.refuses(&serve, "the super block of v is corrupt");
     altered(32, 1, true);
     volume.refuses(&serve, "holds no Outrider volume");
     file.write_all_at(&[0; 4096], at).unwrap();
@@ -339,14 +352,14 @@ fn what_cannot_be_served_is_refused_and_left_as_it_is() {
     altered(ro_compat + 7, 0x80, true);
     volume.refuses(&serve, "can only read; use a newer outrider");
     let limits = std::mem::offset_of!(outrider_core::format::super_block::SuperBlock, limits);
-    // The recovery window: 48 ms are left of it.
+    // Reduces the recovery window to 48 ms.
     altered(limits + 17, 0x75, true);
     for args in [&serve[..], &["tune", "-L", "x", "v"], &["check", "v"]] {
-        volume.refuses(args, "times that contradict each other");
+        volume.refuses(args, "has inconsistent timeouts");
     }
     file.write_all_at(&good, at).unwrap();
     file.set_len((64 << 20) - 4096).unwrap();
-    volume.refuses(&serve, "give the device back the size it had");
+    volume.refuses(&serve, "restore the device's size");
     file.set_len(100).unwrap();
     volume.refuses(&serve, "holds no Outrider volume");
 }

@@ -1,6 +1,6 @@
-//! Copies of a volume that are read as they are, without a server, beside the original.
+//! Snapshot mounts: copies of a volume, read without a server while the original is in use.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -19,18 +19,18 @@ fn outrider(args: &[&str], path: &Path) -> Output {
     Command::new(program()).args(args).arg(path).output().unwrap()
 }
 
-/// What a command says as JSON.
+/// A command's JSON output.
 fn json(args: &[&str], path: &Path) -> Value {
     let output = outrider(args, path);
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args:?}: {output:?}"))
 }
 
-/// What the leader says of itself.
+/// The `leader` field of `status --json`.
 fn leader(volume: &Volume) -> Value {
     json(&["status", "--json"], &volume.device())["leader"].take()
 }
 
-/// A copy of the volume as it stood at one moment, which nobody may write to.
+/// Makes a read-only copy of the volume, between two commits.
 fn snapshot(volume: &Volume, name: &str) -> PathBuf {
     let copy = volume.device().with_file_name(name);
     loop {
@@ -44,7 +44,7 @@ fn snapshot(volume: &Volume, name: &str) -> PathBuf {
     copy
 }
 
-/// Mounts a copy as one that nobody uses.
+/// Mounts a copy with `-o snapshot`.
 fn read(copy: &Path, at: PathBuf) -> Mount {
     let begun = Instant::now();
     let mut command = Command::new(program());
@@ -62,7 +62,7 @@ fn script(name: &str, at: &Path) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A line for each file there, but for those whose fate is open.
+/// A line for each file, except the `open*` files, whose state in the copy is undefined.
 fn list(at: &Path) -> Vec<String> {
     let lines = script("list.py", at);
     lines.lines().filter(|line| !line.starts_with("'open")).map(str::to_owned).collect()
@@ -80,7 +80,7 @@ fn errno<T>(result: io::Result<T>) -> Option<Errno> {
 }
 
 #[test]
-fn copies_of_a_volume_in_use_are_read_beside_it() {
+fn snapshots_are_readable_beside_the_live_volume() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (used, at) = volume.mount("used");
@@ -114,14 +114,14 @@ fn copies_of_a_volume_in_use_are_read_beside_it() {
     let walked = json(&["walk-inodes", "--json", "meta_seq", "0", "-1"], &mount.at);
     assert!(walked["inodes"].as_array().unwrap().len() > 400);
 
-    // The original goes on, and knows nothing of all this.
+    // The original is unaffected.
     write_durably(at.join("after"), "text").write_all_at(b"more", 0).unwrap();
     assert_eq!(leader(&volume)["clients"], clients);
-    // Nor is its server taken for that of a copy.
+    // The original's server is not mistaken for a server of the copy.
     let status = json(&["status", "--json"], &one);
     let said = status["trouble"].as_str().unwrap_or_default();
-    assert!(said.contains("this is a copy of the volume that it serves"), "{status}");
-    for (of, says) in [(&one, "this is a copy"), (&mount.at, "is read without a server")] {
+    assert!(said.contains("this device is a copy of the volume that it serves"), "{status}");
+    for (of, says) in [(&one, "this device is a copy"), (&mount.at, "has no server")] {
         let refused = outrider(&["fenced", of.to_str().unwrap()], Path::new("1"));
         assert!(String::from_utf8_lossy(&refused.stderr).contains(says), "{refused:?}");
     }
@@ -129,7 +129,7 @@ fn copies_of_a_volume_in_use_are_read_beside_it() {
     let up = metrics.lines().find(|line| line.starts_with("outrider_up{")).unwrap();
     assert!(up.ends_with(" 0") && !metrics.contains("outrider_mounts{"), "{metrics}");
     let refused = outrider(&["status"], &mount.at);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("as a snapshot"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("is a snapshot mount"), "{refused:?}");
     let unmounted = outrider(&["umount"], &mount.at);
     assert!(unmounted.status.success(), "{unmounted:?}");
     others.into_iter().for_each(Mount::stop);
@@ -140,7 +140,7 @@ fn copies_of_a_volume_in_use_are_read_beside_it() {
     volume.check();
 }
 
-/// What the program says when it can't mount with these options.
+/// The error of a mount with these options, which must fail.
 fn refused(options: &str, device: &Path, at: &Path) -> String {
     let output = outrider(&["mount", "-o", options, device.to_str().unwrap()], at);
     let said = String::from_utf8(output.stderr).unwrap();
@@ -149,51 +149,51 @@ fn refused(options: &str, device: &Path, at: &Path) -> String {
 }
 
 #[test]
-fn who_cannot_read_a_copy_is_told_why() {
+fn snapshot_mount_errors_name_the_cause() {
     let Some(volume) = Volume::make("64M") else { return };
     let at = volume.at("at");
     let device = volume.device();
     let mut server = volume.serve();
     let (used, _) = volume.mount("used");
-    assert!(refused("snapshot", &device, &at).contains("its device is in use"));
-    assert!(refused("snapshot,rw", &device, &at).contains("a snapshot is only read"));
+    assert!(refused("snapshot", &device, &at).contains("the device is in use"));
+    assert!(refused("snapshot,rw", &device, &at).contains("snapshot conflicts with rw"));
     let copy = snapshot(&volume, "copy");
     let said = refused("ro", &copy, &at);
     assert!(said.contains("on another device") && said.contains("-o snapshot"), "{said}");
     used.stop();
     server.stop();
 
-    let damaged = |name: &str, blocks: std::ops::Range<u64>| {
-        let damaged = copy.with_file_name(name);
-        fs::copy(&copy, &damaged).unwrap();
-        fs::set_permissions(&damaged, Permissions::from_mode(0o600)).unwrap();
-        let file = File::options().write(true).open(&damaged).unwrap();
+    let corrupt = |name: &str, blocks: std::ops::Range<u64>| {
+        let corrupt = copy.with_file_name(name);
+        fs::copy(&copy, &corrupt).unwrap();
+        fs::set_permissions(&corrupt, Permissions::from_mode(0o600)).unwrap();
+        let file = File::options().write(true).open(&corrupt).unwrap();
         blocks.for_each(|block| file.write_all_at(&[0x5a; 2048], block * 4096 + 2048).unwrap());
-        damaged
+        corrupt
     };
-    assert!(refused("snapshot", &damaged("super", 0..64), &at).contains("super block"));
+    assert!(refused("snapshot", &corrupt("super", 0..64), &at).contains("super block"));
     let nothing = copy.with_file_name("nothing");
     File::create(&nothing).unwrap().set_len(1 << 26).unwrap();
     assert!(refused("snapshot", &nothing, &at).contains("holds no Outrider volume"));
 }
 
 #[test]
-fn a_copy_that_is_used_after_all_is_read_no_more() {
+fn snapshot_mount_fails_once_a_server_starts() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (used, at) = volume.mount("used");
     drop(write_durably(at.join("file"), "text"));
     used.stop();
     server.stop();
-    // Nobody uses it now, so it is as good as a copy.
+    // The volume is unused now, like a copy.
     let mut mount = read(&volume.device(), volume.at("read"));
     assert_eq!(fs::read_to_string(mount.at.join("file")).unwrap(), "text");
     let mut server = volume.serve();
-    let said = mount.process.hear("its device is in use");
-    assert!(said.contains("unmount it"), "{said}");
+    let said = mount.process.hear("the device is in use");
+    assert!(said.contains("unmount the file system"), "{said}");
     assert_eq!(errno(fs::read(mount.at.join("file"))), Some(Errno::IO));
     let unmounted = outrider(&["umount"], &mount.at);
-    assert!(String::from_utf8_lossy(&unmounted.stderr).contains("its device is in use"));
+    assert!(String::from_utf8_lossy(&unmounted.stderr).contains("the device is in use"));
     server.stop();
     volume.check();
 }

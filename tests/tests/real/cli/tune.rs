@@ -1,4 +1,4 @@
-//! `outrider tune` as people run it: what it changes, and whom it is refused for.
+//! `outrider tune`: the changes that it makes, and the cases that it rejects.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, memory_dir, program, unused_port};
@@ -46,7 +46,7 @@ impl Volume {
         std::fs::read(self.dir.path().join("v")).unwrap()
     }
 
-    /// Refused in one line that says this, and the volume is as it was.
+    /// Asserts that the command fails with one line that contains `says`, and writes nothing.
     fn refuses(&self, args: &[&str], status: i32, says: &str) {
         let before = self.read();
         let output = self.outrider(args);
@@ -69,7 +69,7 @@ impl Volume {
 }
 
 #[test]
-fn voters_times_and_label_are_changed_and_the_volume_is_served_on() {
+fn tune_changes_slots_timeouts_and_label() {
     let volume = Volume::make();
     volume.serve("0").stop();
     let [zero, _, two] = &volume.voters;
@@ -90,17 +90,17 @@ fn voters_times_and_label_are_changed_and_the_volume_is_served_on() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_changes_are_rejected() {
     let volume = Volume::make();
     let [zero, ..] = &volume.voters;
     for (args, says) in [
-        (&["tune", "v"][..], "nothing is to be changed"),
+        (&["tune", "v"][..], "no change was requested"),
         (&["tune", "-Q", zero, "-Q", "0,10.0.0.1,7", "v"], "slot 0 is given twice"),
-        (&["tune", "-Q", "7,10.0.0.1,7", "v"], "NR is at most 6"),
-        (&["tune", "-Q", "0,0.0.0.0,7", "v"], "nobody can connect"),
-        (&["tune", "--lease-ms", "99", "v"], "--lease-ms is from 100 to 60000"),
-        (&["tune", "--recovery-ms", "10999", "v"], "--recovery-ms is at least 11000"),
-        (&["tune", "--lease-ms", "40000", "v"], "--recovery-ms is at least 89000"),
+        (&["tune", "-Q", "7,10.0.0.1,7", "v"], "NR must be at most 6"),
+        (&["tune", "-Q", "0,0.0.0.0,7", "v"], "clients cannot connect"),
+        (&["tune", "--lease-ms", "99", "v"], "--lease-ms must be from 100 to 60000"),
+        (&["tune", "--recovery-ms", "10999", "v"], "--recovery-ms must be at least 11000"),
+        (&["tune", "--lease-ms", "40000", "v"], "--recovery-ms must be at least 89000"),
         (&["tune", "--io-lifetime-ms", "0", "v"], "at least 1"),
         (&["tune", "-L", "x", "--fenced", "x", "v"], "32 hexadecimal digits"),
     ] {
@@ -109,14 +109,14 @@ fn what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn who_uses_the_volume_is_not_changed_under() {
+fn volume_in_use_is_not_changed() {
     let volume = Volume::make();
     let mut server = volume.serve("0");
     let refused = volume.outrider(&["tune", "-L", "x", "v"]);
     let said = String::from_utf8(refused.stderr).unwrap();
     assert!(!refused.status.success() && said.contains("in use"), "{said}");
     assert_eq!(volume.print("super")["generation"], 1);
-    // One that was killed here is gone for certain, and its claim with it.
+    // A server that was killed on this host is certainly dead, so its claim is void.
     server.kill();
     assert_eq!(volume.print("quorum")[0]["state"], "listening");
     let one = &volume.voters[1];
@@ -128,7 +128,7 @@ fn who_uses_the_volume_is_not_changed_under() {
 }
 
 #[test]
-fn a_damaged_spare_or_voters_block_is_no_obstacle_where_nobody_else_can_be() {
+fn corrupt_spare_and_quorum_block_do_not_block_tune_of_a_file() {
     let volume = Volume::make();
     let file = OpenOptions::new().write(true).open(volume.dir.path().join("v")).unwrap();
     let at = QUORUM_BLKNO.0 * BLOCK_BYTES as u64;
@@ -140,10 +140,10 @@ fn a_damaged_spare_or_voters_block_is_no_obstacle_where_nobody_else_can_be() {
     volume.succeeds(&["check", "v"]);
 }
 
-/// The newest root is there no more, as if its block had rotted. What it made durable is confirmed,
-/// so nobody goes on from the one before it unless an operator says so.
+/// The newest root is corrupt. Its commit was confirmed, so no server continues from the previous
+/// root unless the operator allows it.
 #[test]
-fn a_newest_root_that_rots_is_noticed_and_forgotten_only_when_an_operator_says_so() {
+fn corrupt_newest_root_needs_forget_commits() {
     let volume = Volume::make();
     volume.serve("0").stop();
     let roots = volume.print("roots");
@@ -165,7 +165,7 @@ fn a_newest_root_that_rots_is_noticed_and_forgotten_only_when_an_operator_says_s
         let lost = format!("commit {} was confirmed", newest["commit"]);
         assert!(!served.status.success() && said.contains(&lost), "slot {slot}: {said}");
     }
-    // Neither is left as if it led, so nobody has to say that it is gone.
+    // Neither slot is left claiming to lead, so no manual fence is needed.
     for slot in volume.print("quorum").as_array().unwrap() {
         assert!(slot["state"] == "stopped" || slot["state"] == "blank", "{slot}");
     }

@@ -1,6 +1,6 @@
-//! `outrider changes` tells on one host what another does.
+//! `outrider changes` on one host reports the changes of another.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::program;
@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{Command, Stdio};
 
 #[test]
-fn who_follows_hears_of_each_change_and_can_go_on_at_another_host() {
+fn follower_sees_each_change_and_resumes_on_another_host() {
     Volume::on_two_hosts(|here, there| {
         let mut follow = Command::new("timeout");
         follow.arg("120").arg(program()).args(["changes", "--data", "--follow"]).arg(there);
@@ -27,7 +27,7 @@ fn who_follows_hears_of_each_change_and_can_go_on_at_another_host() {
         fs::write(here.join(OsStr::from_bytes(b"\xff")), "").unwrap();
         let second = lines.next().unwrap();
         assert_eq!(second["path_bytes"], json!([[0xff]]));
-        // It ends with its reader.
+        // The command exits when its reader closes the pipe.
         drop(lines);
         assert!(follower.wait().unwrap().success());
 

@@ -1,7 +1,6 @@
-//! What the program tells of inodes on kernel mounts: which changed, where they are, what else is
-//! known of them, and what a mount tells of itself.
+//! Queries on a mount: the change feeds, paths by inode number, `stat`, counters and locks.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
@@ -18,26 +17,26 @@ use std::thread;
 
 const FILES: u64 = 40;
 
-/// Up to which number all of a feed was shown, and what.
+/// A feed's stable sequence number, and the entries listed up to it.
 type Shown = (u64, BTreeSet<(u64, u64)>);
 
 fn run(args: &[&str], at: &Path) -> Output {
     Command::new(program()).args(args).arg(at).output().unwrap()
 }
 
-/// What a command prints.
+/// The output of a command that must succeed.
 fn told(args: &[&str], at: &Path) -> String {
     let output = run(args, at);
     assert!(output.status.success(), "{args:?} {}: {output:?}", at.display());
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A report.
+/// The JSON output of a command.
 fn json(args: &[&str], at: &Path) -> Value {
     serde_json::from_str(&told(&[args, &["--json"]].concat(), at)).unwrap()
 }
 
-/// What a command is refused with.
+/// The error of a command that must fail.
 fn refusal(args: &[&str], at: &Path) -> String {
     let output = run(args, at);
     assert!(!output.status.success() && output.stdout.is_empty(), "{args:?}: {output:?}");
@@ -46,7 +45,7 @@ fn refusal(args: &[&str], at: &Path) -> String {
     said
 }
 
-/// Where inodes stand in a feed, in order.
+/// A feed's entries as (sequence number, inode), in order.
 fn walk(feed: &str, first: &str, last: &str, at: &Path) -> Vec<(u64, u64)> {
     let text = told(&["walk-inodes", feed, first, last], at);
     let places = text.lines().map(|line| {
@@ -68,7 +67,7 @@ fn ino(path: &Path) -> u64 {
 }
 
 #[test]
-fn every_mount_shows_what_each_changed() {
+fn feeds_list_the_changes_of_all_mounts() {
     let Some(volume) = Volume::make("256M") else { return };
     let server = &mut volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -89,7 +88,7 @@ fn every_mount_shows_what_each_changed() {
     let shown = |feed: &str, at: &Path| -> BTreeMap<u64, u64> {
         let places = walk(feed, "0", "-1", at);
         let all: BTreeMap<_, _> = places.iter().map(|(seq, ino)| (*ino, *seq)).collect();
-        assert_eq!(all.len(), places.len(), "an inode stands in two places");
+        assert_eq!(all.len(), places.len(), "an inode is listed twice");
         all
     };
     for at in [&at_one, &at_two] {
@@ -105,7 +104,7 @@ fn every_mount_shows_what_each_changed() {
             assert_eq!(number("data_seq", &path), data[&ino(&path)]);
         }
     }
-    // At rest both show the same.
+    // When idle, both mounts list the same entries.
     assert_eq!(walk("meta_seq", "0", "-1", &at_one), walk("meta_seq", "0", "-1", &at_two));
     let whole = walk("data_seq", "0", "-1", &at_one);
     let (seq, middle) = whole[whole.len() / 2];
@@ -113,7 +112,7 @@ fn every_mount_shows_what_each_changed() {
     assert_eq!(walk("data_seq", &from, "-1", &at_two), whole[whole.len() / 2..]);
     assert_eq!(walk("data_seq", "0", &from, &at_two), whole[..=whole.len() / 2]);
     assert_eq!(walk("data_seq", "-1", "0", &at_two), []);
-    // What changes moves behind what was shown, and what is removed is shown no more.
+    // A changed inode moves to the end of the feed, and a deleted one disappears.
     let (moved, removed) = (ino(&at_one.join("a/1")), ino(&at_one.join("b/2")));
     fs::write(at_two.join("a/1"), "other").unwrap();
     fs::remove_file(at_one.join("b/2")).unwrap();
@@ -129,7 +128,7 @@ fn every_mount_shows_what_each_changed() {
 }
 
 #[test]
-fn nothing_appears_behind_a_reader() {
+fn no_entry_appears_below_the_stable_sequence_number() {
     let Some(volume) = Volume::make("256M") else { return };
     let server = &mut volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -149,7 +148,7 @@ fn nothing_appears_behind_a_reader() {
         }
     };
     let read = || {
-        // What was told, and up to which number all of it.
+        // The last listing of each feed.
         let mut known: BTreeMap<&str, Shown> = BTreeMap::new();
         let mut reached = 0;
         for round in 0..60 {
@@ -181,7 +180,7 @@ fn nothing_appears_behind_a_reader() {
 }
 
 #[test]
-fn an_inode_is_found_by_its_number_under_all_its_names() {
+fn ino_path_lists_all_names() {
     let Some(volume) = Volume::make("256M") else { return };
     let server = &mut volume.serve();
     let ((one, at_one), (two, at_two)) = (volume.mount("one"), volume.mount("two"));
@@ -202,9 +201,9 @@ fn an_inode_is_found_by_its_number_under_all_its_names() {
     fs::rename(at_two.join("some"), at_two.join("other")).unwrap();
     fs::remove_file(at_two.join("link")).unwrap();
     assert_eq!(paths(&file, &at_one), ["other/deep/file".to_owned()].into());
-    assert!(refusal(&["ino-path", "1"], &at_one).contains("no name"));
-    assert!(refusal(&["ino-path", "123456789"], &at_one).contains("no name"));
-    // Not everybody may see what directories hide.
+    assert!(refusal(&["ino-path", "1"], &at_one).contains("has no path"));
+    assert!(refusal(&["ino-path", "123456789"], &at_one).contains("has no path"));
+    // Unprivileged users are rejected, because these queries bypass directory permissions.
     for args in [&["ino-path", &*file][..], &["walk-inodes", "meta_seq", "0", "-1"]] {
         let mut command = Command::new(program());
         let output = command.args(args).arg(&at_one).uid(1234).gid(1234).output().unwrap();
@@ -217,7 +216,7 @@ fn an_inode_is_found_by_its_number_under_all_its_names() {
 }
 
 #[test]
-fn a_mount_tells_of_itself() {
+fn mount_reports_stat_counters_and_locks() {
     let Some(volume) = Volume::make("256M") else { return };
     let server = &mut volume.serve();
     let (one, at) = volume.mount("one");

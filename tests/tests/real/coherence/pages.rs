@@ -1,6 +1,6 @@
-//! Pages that kernels keep of files: read through, mapped, and stored into, on two hosts.
+//! Page cache coherence between two hosts, for reads and shared mappings.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, is_linux_at_least, until};
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Runs cases of the script, whose races take so many seconds.
+/// Runs cases of `pages.py`. Each race lasts `seconds`.
 fn start(hosts: [&Path; 2], seconds: &str, cases: &[&str]) -> Process {
     let mut python = Command::new("python3");
     python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/pages.py"));
@@ -40,7 +40,7 @@ fn maps_shared() -> bool {
 }
 
 #[test]
-fn pages_are_kept_until_anybody_writes() {
+fn pages_are_cached_until_a_write() {
     are_right(["cache", "pagecache"], &["kept", "copied", "asynchronous", "grown"]);
 }
 
@@ -50,19 +50,19 @@ fn page_cache_serves_only_immutable_files_by_default() {
 }
 
 #[test]
-fn a_file_ends_behind_what_another_host_has_appended() {
+fn file_size_includes_remote_appends() {
     for option in ["cache", "nopagecache"] {
         are_right([option; 2], &["copied", "followed", "sought", "grown", "forbidden"]);
     }
 }
 
 #[test]
-fn a_file_that_another_host_shortens_has_no_zeros_behind_its_end() {
+fn remote_truncation_exposes_no_zeros() {
     are_right(["cache", "cache"], &["rewritten", "trimmed", "rotated"]);
 }
 
 #[test]
-fn what_is_under_way_together_changes_nothing_that_programs_see() {
+fn concurrent_transfers_stay_coherent() {
     are_right(["cache", "cache"], &["appended", "streamed"]);
 }
 
@@ -74,7 +74,7 @@ fn two_hosts_store_into_one_page_and_lose_nothing() {
 }
 
 #[test]
-fn a_mount_ends_that_is_killed_while_its_kernel_drops_pages() {
+fn mount_killed_during_page_invalidation_exits() {
     let Some(volume) = Volume::make("128M").filter(|_| maps_shared()) else { return };
     let _server = volume.serve();
     let mut mounts = ["a", "b"].map(|name| volume.mount(name).0);
@@ -91,7 +91,7 @@ fn a_mount_ends_that_is_killed_while_its_kernel_drops_pages() {
 }
 
 #[test]
-fn a_direct_reader_can_be_killed_that_waits_for_a_server() {
+fn direct_read_blocked_on_server_is_killable() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (_mount, at) = volume.mount("at");
@@ -101,9 +101,9 @@ fn a_direct_reader_can_be_killed_that_waits_for_a_server() {
     let mut reader = Process::start(&mut dd);
     let io = format!("/proc/{}/io", reader.id());
     let progress = || fs::read_to_string(&io).unwrap();
-    until("he reads", || (!progress().contains("wchar: 0")).then_some(()));
+    until("dd reads", || (!progress().contains("wchar: 0")).then_some(()));
     server.kill();
-    until("he waits", || {
+    until("dd blocks", || {
         let before = progress();
         std::thread::sleep(Duration::from_secs(1));
         (progress() == before).then_some(())
@@ -113,7 +113,7 @@ fn a_direct_reader_can_be_killed_that_waits_for_a_server() {
 }
 
 #[test]
-fn pages_go_with_the_lease() {
+fn pages_are_invalidated_when_the_lease_expires() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (writer, at) = volume.mount("at");
@@ -121,7 +121,7 @@ fn pages_go_with_the_lease() {
     writer.stop();
     let (_mount, at) = volume.mount_with("at", "noserver=eio:3");
     let (file, copy) = (File::open(at.join("file")).unwrap(), tempfile::tempfile().unwrap());
-    // It asks for no attributes, whose time would end.
+    // sendfile(2) does not revalidate attributes, so their TTL plays no part.
     let send = || sendfile(&copy, &file, Some(&mut 0), 1);
     assert_eq!(send(), Ok(1));
     server.kill();

@@ -1,7 +1,7 @@
-//! Two mounts in one directory, whose kernels go by what they were told: nobody sees what was so
-//! before the last change.
+//! Dentry and attribute cache coherence: two mounts share a directory, and neither sees stale
+//! state.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::until;
@@ -19,21 +19,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const FILES: u64 = 3;
-/// Longer than anything is believed.
+/// Longer than any TTL.
 const TIME: Duration = Duration::from_secs(5);
-/// What no change may take: a lock that hangs until its time is over is noticed.
+/// The time limit of one change. It detects a lock that is released only by a timeout.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A file that one thread changes and others look at, by one of two names.
+/// A file, under one of two names, that one thread changes and others observe.
 #[derive(Default)]
 struct Changing {
     /// Odd while it is being changed.
     version: AtomicU64,
-    /// Which name it has, its inode and its permissions.
+    /// Its current name, inode number and permissions.
     is: Mutex<Option<(u64, u64, u32)>>,
 }
 
-/// Numbers that look random, from this one on.
+/// A xorshift generator.
 fn random(seed: &mut u64) -> u64 {
     *seed ^= *seed << 13;
     *seed ^= *seed >> 7;
@@ -53,7 +53,7 @@ fn look(path: &Path) -> Option<(u64, u32)> {
     }
 }
 
-/// Changes a file through one mount and the other, with pauses in which things come to be believed.
+/// Changes a file through either mount, with pauses in which the kernels start to cache it.
 fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool) -> u64 {
     let (mut seed, mut changes) = (file + 1, 0);
     while !over.load(Ordering::SeqCst) {
@@ -89,7 +89,7 @@ fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool
     changes
 }
 
-/// Looks at all files through one mount, and counts the looks during which nothing changed.
+/// Checks all files through one mount. Returns the number of lookups that overlapped no change.
 fn watch(dir: &Path, all: &[Changing], over: &AtomicBool) -> u64 {
     let (mut seed, mut looks) = (dir.as_os_str().len() as u64 + 77, 0);
     while !over.load(Ordering::SeqCst) {
@@ -112,7 +112,7 @@ fn watch(dir: &Path, all: &[Changing], over: &AtomicBool) -> u64 {
 }
 
 #[test]
-fn what_one_mount_changes_the_other_sees_at_once() {
+fn changes_are_visible_at_once_on_the_other_mount() {
     let Some(volume) = Volume::make("256M") else { return };
     let _server = volume.serve();
     let (one, at_one) = volume.mount_with("one", "cache");
@@ -138,14 +138,14 @@ fn what_one_mount_changes_the_other_sees_at_once() {
         };
         (sum(changers), sum(watchers))
     });
-    assert!(changes > FILES && looks > 100, "{changes} changes, {looks} looks");
+    assert!(changes > FILES && looks > 100, "{changes} changes, {looks} lookups");
     one.stop();
     other.stop();
     volume.check();
 }
 
 #[test]
-fn what_is_mounted_below_stays_when_another_host_changes_something_beside_it() {
+fn submount_survives_remote_change_in_its_directory() {
     let Some(volume) = Volume::make("256M") else { return };
     let _server = volume.serve();
     let (one, at_one) = volume.mount_with("one", "cache");
@@ -169,7 +169,7 @@ fn what_is_mounted_below_stays_when_another_host_changes_something_beside_it() {
 }
 
 #[test]
-fn a_rename_during_a_long_recall_does_not_end_it() {
+fn rename_does_not_end_a_long_invalidation() {
     let Some(volume) = Volume::make("256M") else { return };
     let _server = volume.serve();
     let (one, here) = volume.mount("one");
@@ -182,7 +182,7 @@ fn a_rename_during_a_long_recall_does_not_end_it() {
     let last = 19_990..20_000;
     thread::scope(|scope| {
         let maker = scope.spawn(|| {
-            // It asks for the lock to write without having read.
+            // This requests the write lock without a read lock first.
             dir.set_modified(std::time::UNIX_EPOCH).unwrap();
             last.clone().for_each(|name| drop(File::create(path(&there, 0, name)).unwrap()));
             last.clone().filter(|name| look(&path(&here, 0, *name)).is_none()).count()
@@ -191,7 +191,7 @@ fn a_rename_during_a_long_recall_does_not_end_it() {
         while begun.elapsed() < Duration::from_millis(8) {
             fs::rename(&to, &fro).and_then(|()| fs::rename(&fro, &to)).unwrap();
         }
-        assert_eq!(maker.join().unwrap(), 0, "names are still believed to be missing");
+        assert_eq!(maker.join().unwrap(), 0, "stale negative dentries");
     });
     drop(dir);
     one.stop();
@@ -199,13 +199,13 @@ fn a_rename_during_a_long_recall_does_not_end_it() {
 }
 
 #[test]
-fn nothing_is_believed_when_the_mount_knows_that_its_lease_is_over() {
+fn kernel_cache_is_invalid_after_lease_expiry() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (_mount, at) = volume.mount_with("at", "noserver=eio:3");
     let root = File::open(at).unwrap();
-    let anew = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-    let ask = || statx(&root, "", anew, StatxFlags::BASIC_STATS);
+    let forced = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    let ask = || statx(&root, "", forced, StatxFlags::BASIC_STATS);
     server.kill();
     thread::scope(|scope| {
         scope.spawn(|| until("it fails", || ask().err()));

@@ -1,5 +1,4 @@
-//! A volume and a copy of it, block for block, on one host: with the same key, the same number and
-//! the same address.
+//! A volume and its block-level copy on one host, with the same key, identity and server address.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -12,7 +11,7 @@ use std::process::Command;
 
 const REFUSED: &str = "serves this volume on another device";
 
-/// A copy of the volume as it stands.
+/// Copies the volume's device.
 fn copy_of(volume: &Volume, name: &str) -> PathBuf {
     let copy = volume.device().with_file_name(name);
     fs::copy(volume.device(), &copy).unwrap();
@@ -29,7 +28,7 @@ fn write(path: PathBuf, text: &str) {
     file.sync_all().unwrap();
 }
 
-/// What the leader says of its clients.
+/// The leader's number of clients.
 fn clients(volume: &Volume) -> u64 {
     let output = Command::new(program()).args(["status", "--json"]).arg(volume.device()).output();
     let status: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
@@ -59,23 +58,23 @@ fn a_copy_is_not_served_by_the_server_of_its_original() {
 }
 
 #[test]
-fn a_server_of_a_copy_is_nothing_to_mounts_of_the_original() {
+fn mounts_of_the_original_ignore_the_server_of_a_copy() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
-    // So that its syncs need a server.
+    // Without a journal, each sync needs a server.
     let (used, dir) = volume.mount_with("used", "nojournal");
     write(dir.join("file"), "original");
     let copy = copy_of(&volume, "device");
     server.kill();
-    // It takes the address and the slot, as the original's server would if it were started again.
+    // The copy's server takes the same address and slot, like a restarted server of the original.
     let mut other =
         Process::start(Command::new(program()).args(["server", "--slot", "0"]).arg(&copy));
     other.hear("listens at");
-    // A process of its own: who starts others while it waits for a mount has them wait too.
+    // A separate process: a child forked while this one is blocked on the mount would block too.
     let mut writer = Command::new("sh");
     writer.args(["-c", "echo original >late && sync late"]).current_dir(&dir);
     let mut writer = Process::start(&mut writer);
-    // It would wait for the mount that the copy has a record of.
+    // The copy's server would wait for the client that is recorded in the copy.
     let fenced = Command::new(program()).arg("fenced").arg(&copy).arg("1").status().unwrap();
     assert!(fenced.success());
     let at = volume.at("copy");
@@ -85,7 +84,7 @@ fn a_server_of_a_copy_is_nothing_to_mounts_of_the_original() {
     write(at.join("file"), "copy");
     assert!(!at.join("late").exists());
     copied.stop();
-    assert!(writer.is_running(), "somebody has made it durable");
+    assert!(writer.is_running(), "the sync completed without its server");
     other.kill();
     let mut server = volume.serve();
     assert!(writer.end().success());
@@ -95,7 +94,7 @@ fn a_server_of_a_copy_is_nothing_to_mounts_of_the_original() {
     volume.check();
 }
 
-/// It waits for a server, and the first that comes is its original's.
+/// The copy's mount waits for a server, and the first to start is the original's.
 #[test]
 fn a_copy_that_is_mounted_before_its_original_is_refused_on_this_host_and_on_another() {
     let Some(volume) = Volume::make("64M") else { return };

@@ -1,6 +1,6 @@
-//! What programs are told when a mount's process dies, and how it comes back.
+//! The errors that programs get when a mount's process dies, and mounting again.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, is_linux_at_least, program, until};
@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 #[test]
-fn who_waits_in_a_mount_that_dies_is_not_connected_and_the_next_takes_its_place() {
+fn dead_mount_fails_waiters_and_is_replaced() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut dying, at) = volume.mount("at");

@@ -1,4 +1,4 @@
-//! A volume whose device somebody gives to something else while it is in use, on another host.
+//! A device that another host reformats while its volume is in use.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
@@ -33,7 +33,7 @@ fn serve(file: &Path) -> Process {
 }
 
 #[test]
-fn a_server_whose_device_holds_something_else_ends_and_writes_nothing_there() {
+fn server_exits_without_writing_to_reformatted_device() {
     let dir = memory_dir();
     let other = dir.path().join("other");
     make(&other);
@@ -48,7 +48,7 @@ fn a_server_whose_device_holds_something_else_ends_and_writes_nothing_there() {
         let mut server = serve(&file);
         let device = OpenOptions::new().write(true).open(&file).unwrap();
         device.write_all_at(&new, 0).unwrap();
-        // What it had under way when that happened has landed after this.
+        // Overwrite again, after any write that was in flight has completed.
         thread::sleep(Duration::from_millis(100));
         device.write_all_at(&new, 0).unwrap();
         server.hear("doesn't hold the volume any more");
@@ -59,38 +59,40 @@ fn a_server_whose_device_holds_something_else_ends_and_writes_nothing_there() {
 }
 
 #[test]
-fn a_mount_whose_device_holds_something_else_ends_and_writes_nothing_there() {
+fn mount_fails_without_writing_to_reformatted_device() {
     let Some(volume) = Volume::make(SIZE) else { return };
     let _server = volume.serve();
-    // So that nothing is left to write after the sync.
+    // Without a journal, nothing is left to write after the sync.
     let (mut mount, at) = volume.mount_with("m", "nojournal");
     let file = File::create(at.join("file")).unwrap();
     file.sync_all().unwrap();
     let zeros = vec![0; fs::metadata(volume.device()).unwrap().len() as usize];
     let device = OpenOptions::new().write(true).open(volume.device()).unwrap();
     device.write_all_at(&zeros, 0).unwrap();
-    // What was under way when that happened has landed after this.
+    // Overwrite again, after any write that was in flight has completed.
     thread::sleep(Duration::from_millis(100));
     device.write_all_at(&zeros, 0).unwrap();
-    mount.process.hear("doesn't hold the volume any more");
+    mount.process.hear("the device no longer holds this volume");
     let error = file.metadata().unwrap_err();
     assert_eq!(error.raw_os_error(), Some(Errno::IO.raw_os_error()), "{error}");
     assert!(fs::read(volume.device()).unwrap() == zeros, "it was written to");
 }
 
-/// Has a program of another host take the device of a server and a mount, which is `$0` to it.
+/// Runs a formatting command as if on another host, with `$0` set to the device of a server and a
+/// mount.
 fn given_to(command: &str, what: &str) {
-    // XFS takes no less.
+    // The minimum size for XFS.
     let Some(volume) = Volume::make("320M") else { return };
     let Some(device) = LoopDevice::over(&volume.device()) else { return };
-    // They stand still meanwhile: what they write before they can know would disturb that program.
+    // Both are paused meanwhile: writes issued before their next device check would disturb the
+    // command.
     let mut server = Command::new(program());
-    server.args(["server", "--no-witness", "--slot", "0"]).arg(volume.device());
+    server.args(["server", "--no-watchdog", "--slot", "0"]).arg(volume.device());
     let mut server = Process::start(&mut server);
-    let (mut mount, at) = volume.mount_with("m", "nowitness");
+    let (mut mount, at) = volume.mount_with("m", "nowatchdog");
     server.signal(Signal::STOP);
     mount.process.signal(Signal::STOP);
-    // Some look at every mount of their host, and would wait for this one.
+    // Some commands examine every mount of their host, and would block on this one.
     let elsewhere = format!("umount -acil -t fuse.outrider,fuseblk.outrider; {command}");
     let mut host = Command::new("timeout");
     host.args(["-sKILL", "100", "unshare", "--mount", "sh", "-c", &elsewhere, device.name()]);
@@ -104,7 +106,7 @@ fn given_to(command: &str, what: &str) {
     mount.process.signal(Signal::CONT);
     server.hear("doesn't hold the volume any more");
     assert!(!server.end().success());
-    mount.process.hear("doesn't hold the volume any more");
+    mount.process.hear("the device no longer holds this volume");
     let start = || {
         let mut bytes = vec![0; 4 << 20];
         File::open(volume.device()).unwrap().read_exact_at(&mut bytes, 0).unwrap();
@@ -115,7 +117,7 @@ fn given_to(command: &str, what: &str) {
         Command::new("touch").arg(at.join("file")).output().is_ok_and(|it| !it.status.success())
     );
     drop(mount);
-    // As a service is started again.
+    // As after a restart of the service.
     for again in [&["server", "--slot", "0"][..], &["tune", "-L", "mine"]] {
         let said = String::from_utf8(outrider(again, &volume.device()).stderr).unwrap();
         assert!(said.contains(&format!("holds {what}")), "{said}");
@@ -125,8 +127,9 @@ fn given_to(command: &str, what: &str) {
 }
 
 #[test]
-fn a_device_that_another_program_has_taken_is_let_go_and_not_taken_back() {
-    // An array takes a driver to make: this is its magic number, where version 1.2 has it.
+fn device_with_foreign_signature_is_never_written_again() {
+    // Creating an md array needs a driver, so write only the magic number of its version 1.2
+    // format.
     let md = r"printf '\374\116\053\251' | dd of=$0 bs=4096 seek=1";
     let luks = "echo key | cryptsetup luksFormat -q --type luks1 --pbkdf-force-iterations 1000 $0";
     thread::scope(|scope| {
@@ -146,7 +149,7 @@ fn a_device_that_another_program_has_taken_is_let_go_and_not_taken_back() {
 }
 
 #[test]
-fn a_volume_that_was_labelled_by_mistake_is_used_again_once_the_label_is_wiped() {
+fn volume_is_usable_after_foreign_signature_is_wiped() {
     let Some(volume) = Volume::make(SIZE) else { return };
     let run = |program, option| {
         let output = Command::new(program).arg(option).arg(volume.device()).output().unwrap();
@@ -161,7 +164,7 @@ fn a_volume_that_was_labelled_by_mistake_is_used_again_once_the_label_is_wiped()
     server.stop();
 }
 
-/// A volume in a file, and a block device over it.
+/// A volume in a file, and a loop device over it.
 fn made_twice() -> Option<(LoopDevice, PathBuf, TempDir)> {
     let dir = memory_dir();
     let file = dir.path().join("v");
@@ -170,7 +173,7 @@ fn made_twice() -> Option<(LoopDevice, PathBuf, TempDir)> {
 }
 
 #[test]
-fn no_volume_is_made_over_one_whose_server_runs_on_another_host() {
+fn mkfs_rejects_volume_served_by_another_host() {
     let Some((device, file, _dir)) = made_twice() else { return };
     let mut server = serve(&file);
     let refused = outrider(&["mkfs", "-f"], &device.0);
@@ -181,7 +184,7 @@ fn no_volume_is_made_over_one_whose_server_runs_on_another_host() {
     );
     assert_eq!(said.lines().count(), 1, "{said}");
     assert!(outrider(&["status"], &file).status.success());
-    // Whoever insists gets one, and the server lets go of what isn't its volume any more.
+    // `-ff` overwrites the volume, and the server exits.
     let made = outrider(&["mkfs", "-ff"], &device.0);
     assert!(made.status.success(), "{made:?}");
     server.hear("doesn't hold the volume any more");
@@ -190,7 +193,7 @@ fn no_volume_is_made_over_one_whose_server_runs_on_another_host() {
 }
 
 #[test]
-fn a_volume_is_made_over_one_whose_server_has_died() {
+fn mkfs_overwrites_volume_whose_server_died() {
     let Some((device, file, _dir)) = made_twice() else { return };
     serve(&file).kill();
     let made = outrider(&["mkfs", "-f"], &device.0);
@@ -198,7 +201,7 @@ fn a_volume_is_made_over_one_whose_server_has_died() {
 }
 
 #[test]
-fn no_volume_is_made_over_a_mount_that_is_its_own_server() {
+fn mkfs_rejects_volume_with_embedded_server() {
     let Some(volume) = Volume::make(SIZE) else { return };
     let Some(device) = LoopDevice::over(&volume.device()) else { return };
     let (mount, _) = volume.mount_with("m", "quorum_slot_nr=0");
@@ -207,9 +210,9 @@ fn no_volume_is_made_over_a_mount_that_is_its_own_server() {
     volume.check();
 }
 
-/// Another host can't tell it from one that has died with its server.
+/// Another host cannot distinguish this mount from one that died with its server.
 #[test]
-fn a_mount_without_a_server_keeps_mkfs_away_on_its_host_and_yields_to_that_of_another() {
+fn serverless_mount_blocks_local_mkfs_and_detects_remote_mkfs() {
     let Some(volume) = Volume::make(SIZE) else { return };
     let Some(device) = LoopDevice::over(&volume.device()) else { return };
     let mut server = volume.serve();
@@ -217,6 +220,6 @@ fn a_mount_without_a_server_keeps_mkfs_away_on_its_host_and_yields_to_that_of_an
     server.kill();
     assert!(!outrider(&["mkfs", "-f"], &volume.device()).status.success());
     assert!(outrider(&["mkfs", "-f"], &device.0).status.success());
-    mount.process.hear("doesn't hold the volume any more");
+    mount.process.hear("the device no longer holds this volume");
     assert!(outrider(&["check"], &device.0).status.success());
 }

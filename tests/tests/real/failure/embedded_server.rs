@@ -1,7 +1,6 @@
-//! Mounts that are voters too: they serve themselves and others, are unmounted in any order,
-//! killed, refused, and left alone.
+//! Mounts with an embedded server: serving, unmounting in any order, kills, and invalid slots.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
@@ -14,9 +13,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-/// What a mount had that was killed is others' soon.
+/// A short recovery window, so that a killed client's locks are released soon.
 const RECOVERY_MS: u32 = 11_000;
-/// Longer than an unmount takes that waits for nobody.
+/// The time limit of an unmount that has nothing to wait for.
 const PROMPT: Duration = Duration::from_secs(15);
 
 fn outrider(args: &[&str], path: &Path) -> Output {
@@ -28,7 +27,7 @@ fn status(of: &Path) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Whoever leads does so in this slot, and answers.
+/// Waits until the leader is in this slot and responds.
 fn await_leader(volume: &Volume, slot: u8) {
     until("this slot leads", || {
         let status = status(&volume.device());
@@ -48,7 +47,7 @@ fn vote_in(volume: &Volume, slot: u8) -> (Mount, std::path::PathBuf) {
     volume.mount_with(&format!("voter{slot}"), &format!("quorum_slot_nr={slot}"))
 }
 
-/// The server beside a mount.
+/// The process of a mount's embedded server.
 fn server_of(mount: &Mount) -> Pid {
     let pid = mount.process.id();
     until("the mount has a server", || {
@@ -82,7 +81,7 @@ fn a_mount_serves_itself_and_is_unmounted_while_it_leads() {
     let after = status(&volume.device());
     assert_eq!(after["voters"][0]["state"], "stopped");
     assert_eq!(after["slots_here"], serde_json::json!([]));
-    // The program lets go of the terminal, and its server with it.
+    // In the background, the mount and its server both detach from the terminal.
     let at = volume.at("voter0");
     let device = volume.device();
     let options = ["mount", "-o", "quorum_slot_nr=0", device.to_str().unwrap()];
@@ -96,7 +95,7 @@ fn a_mount_serves_itself_and_is_unmounted_while_it_leads() {
 }
 
 #[test]
-fn a_slot_that_cannot_be_had_is_a_reason_not_to_mount() {
+fn unavailable_slot_fails_the_mount() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
     let device = volume.device();
     let mut server = volume.serve();
@@ -128,7 +127,7 @@ fn voters_and_others_are_unmounted_in_any_order() {
         for (done, which) in order.into_iter().enumerate() {
             promptly(mounts[which].take().unwrap());
             if mounts[2].is_some() {
-                // Also when it is the last one, and no voter has a mount any more.
+                // Writes work even if this is the last mount and the servers' own mounts have left.
                 write(&at, &format!("after{done}"));
             }
         }
@@ -142,27 +141,27 @@ fn voters_and_others_are_unmounted_in_any_order() {
 }
 
 #[test]
-fn what_is_killed_is_there_again_in_its_slot() {
+fn killed_server_restarts_in_its_slot() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
-    // So each write shows that a server is there.
+    // Without a journal, each synced write proves that a server is running.
     let (mut mount, at) = volume.mount_with("voter0", "quorum_slot_nr=0,nojournal");
     await_leader(&volume, 0);
     write(&at, "one");
-    // The server alone: the mount stays, and has another one soon.
+    // If only the server is killed, the mount restarts it.
     let server = server_of(&mount);
     kill_process(server, Signal::KILL).unwrap();
-    mount.process.hear("another starts");
+    mount.process.hear("embedded server exited; restarting it");
     write(&at, "two");
     let another = server_of(&mount);
     assert_ne!(another, server);
-    // Asked like a server of its own it goes on: it is the mount's.
+    // An embedded server keeps running after SIGTERM while its mount exists.
     kill_process(another, Signal::TERM).unwrap();
     write(&at, "three");
-    // Stopped, it is killed by its witness; the mount is not.
+    // A paused server is killed by its watchdog. The mount is not.
     kill_process(another, Signal::STOP).unwrap();
-    mount.process.hear("another starts");
+    mount.process.hear("embedded server exited; restarting it");
     write(&at, "four");
-    // The mount, which takes its server with it.
+    // If the mount is killed, its server exits too.
     mount.kill();
     let (mount, _) = vote_in(&volume, 0);
     await_leader(&volume, 0);
@@ -171,13 +170,13 @@ fn what_is_killed_is_there_again_in_its_slot() {
 }
 
 #[test]
-fn a_host_that_shuts_down_waits_for_no_mounts_of_others() {
+fn shutdown_does_not_wait_for_remote_mounts() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
     let (mut voter, at) = vote_in(&volume, 0);
     await_leader(&volume, 0);
     let (others, at_others) = volume.mount("others");
     write(&at, "one");
-    // All its processes are signalled, once.
+    // Each of the host's processes gets one signal.
     kill_process(server_of(&voter), Signal::TERM).unwrap();
     voter.process.signal(Signal::TERM);
     assert!(voter.process.end().success());

@@ -1,9 +1,9 @@
-//! A block device that the program uses is taken: for other programs on that host, and for the
-//! program's own commands that need it alone.
+//! Exclusive open of the block device. It excludes other programs on the host, and the commands
+//! that need the device alone.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{PATIENCE, Process, program, unused_port};
+use crate::process::{Process, program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use rustix::fs::OFlags;
 use rustix::process::Signal;
@@ -12,9 +12,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// A volume on a block device, and where it is.
+/// A volume on a loop device, and its directory.
 pub(crate) fn made() -> Option<(LoopDevice, Volume)> {
     let volume = Volume::empty()?;
     std::fs::File::create(volume.device()).unwrap().set_len(64 << 20).unwrap();
@@ -45,20 +45,20 @@ pub(crate) fn mount(device: &LoopDevice, volume: &Volume, name: &str) -> Mount {
     mount
 }
 
-/// Whether a program that makes a file system, or mounts one, gets the device.
+/// Whether an exclusive open succeeds, as mkfs and mount programs need.
 pub(crate) fn is_free(device: &Path) -> bool {
     let flags = OFlags::EXCL.bits().cast_signed();
     OpenOptions::new().read(true).custom_flags(flags).open(device).is_ok()
 }
 
 #[test]
-fn it_is_taken_without_a_gap_from_the_first_user_to_the_last() {
+fn device_is_held_from_first_user_to_last() {
     let Some((device, volume)) = made() else { return };
     assert!(is_free(&device.0));
     let server = serve(&device);
     assert!(!is_free(&device.0));
     let [first, second] = ["first", "second"].map(|name| mount(&device, &volume, name));
-    // The first to come is the first to go, without a word.
+    // The first holder is killed first.
     let mut server = server;
     server.kill();
     assert!(!is_free(&device.0));
@@ -70,15 +70,11 @@ fn it_is_taken_without_a_gap_from_the_first_user_to_the_last() {
     third.stop();
     assert!(!is_free(&device.0));
     server.stop();
-    let until = Instant::now() + PATIENCE;
-    while !is_free(&device.0) {
-        assert!(Instant::now() < until, "nobody uses it any more");
-        thread::sleep(Duration::from_millis(20));
-    }
+    until("the device is free", || is_free(&device.0).then_some(()));
 }
 
 #[test]
-fn who_needs_it_alone_is_told_who_uses_it_and_who_only_reads_is_not_refused() {
+fn exclusive_commands_name_the_holder_and_readers_succeed() {
     let Some((device, _volume)) = made() else { return };
     let mut server = serve(&device);
     let user = format!("is in use by outrider server (process {})", server.id());
@@ -96,13 +92,13 @@ fn who_needs_it_alone_is_told_who_uses_it_and_who_only_reads_is_not_refused() {
 }
 
 #[test]
-fn those_in_other_namespaces_work_beside_it() {
+fn server_in_another_namespace_runs_with_a_warning() {
     let Some((device, _volume)) = made() else { return };
     let mut server = serve(&device);
     let mut apart = Command::new("unshare");
     apart.arg("--net").arg(program()).args(["server", "--slot", "1"]).arg(&device.0);
     let mut apart = Process::start(&mut apart);
-    apart.hear("not for this process");
+    apart.hear("not by this process");
     apart.hear("memory");
     apart.stop();
     server.stop();
@@ -113,7 +109,7 @@ fn a_server_is_refused_where_another_program_has_the_device() {
     let Some((device, _volume)) = made() else { return };
     let flags = OFlags::EXCL.bits().cast_signed();
     let taken = OpenOptions::new().read(true).custom_flags(flags).open(&device.0).unwrap();
-    // Who looks for that program meets a file below /dev/shm whose file system doesn't answer.
+    // The search for the holder meets an open file below /dev/shm whose file system is hung.
     let other = Volume::make("64M").unwrap();
     let _server = other.serve();
     let (mount, at) = other.mount_with("at", "nocache");
@@ -128,7 +124,7 @@ fn a_server_is_refused_where_another_program_has_the_device() {
     refused.hear(&format!("(process {}); stop what uses it first", std::process::id()));
     assert_eq!(refused.end().code(), Some(1));
     let status = std::fs::read_to_string(format!("/proc/{}/stat", mount.process.id())).unwrap();
-    assert!(status.contains(") T "), "it has waited until the witness ended that mount");
+    assert!(status.contains(") T "), "the search blocked until the watchdog killed the mount");
     mount.kill();
     drop(taken);
     serve(&device).stop();

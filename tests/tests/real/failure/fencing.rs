@@ -1,6 +1,6 @@
-//! Mounts that have died, and proof of it: a program that fences them, and an operator's word.
+//! Fencing of dead clients: by a fence program, by the watchdog, and manually.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, memory_dir, program, until, unused_port};
@@ -12,10 +12,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// A volume in the file `v`, whose mounts are evicted as soon as can be.
+/// A volume in the file `v`, with the shortest recovery window.
 struct Volume(TempDir);
 
-/// A mount, unmounted in the end, whatever becomes of its process.
+/// A mount, killed and unmounted on drop.
 struct Mount(Process, PathBuf);
 
 impl Mount {
@@ -38,7 +38,7 @@ impl Volume {
         Volume::make_with("11000")
     }
 
-    /// The same with another recovery window.
+    /// Creates a volume with this recovery window.
     fn make_with(recovery_ms: &str) -> Option<Volume> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
             println!("skipped: needs root and /dev/fuse");
@@ -68,9 +68,10 @@ impl Volume {
         server
     }
 
-    /// A mount that has written something, and that nobody watches, as if its host had died.
+    /// A mount that has written a file and has no watchdog, so that killing it simulates a host
+    /// crash.
     fn mount(&self) -> Mount {
-        self.mount_with("at", &["-o", "nowitness"])
+        self.mount_with("at", &["-o", "nowatchdog"])
     }
 
     fn mount_with(&self, name: &str, more: &[&str]) -> Mount {
@@ -84,14 +85,14 @@ impl Volume {
         mount
     }
 
-    /// What the leader says.
+    /// The `leader` field of `status --json`.
     fn leader(&self) -> Value {
         let output = self.outrider(&["status", "--json", "v"]);
         let mut status: Value = serde_json::from_slice(&output.stdout).unwrap();
         status["leader"].take()
     }
 
-    /// The only mount's number.
+    /// The ID of the only client.
     fn client(&self) -> String {
         let output = self.outrider(&["print", "--json", "v", "clients"]);
         let shown: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -118,14 +119,14 @@ impl Volume {
 }
 
 #[test]
-fn what_a_dead_mount_was_lent_is_free_when_it_is_fenced() {
+fn fence_program_frees_the_loans_of_a_dead_client() {
     let Some(volume) = Volume::make() else { return };
     let script = volume.0.path().join("fence");
-    // It fails the first time, and the second waits for a look at the leader.
+    // The first run fails. The second waits until the test has queried the leader.
     let body = "#!/bin/sh\ncd \"${0%/*}\"\necho $1 >> asked\ntest $OUTRIDER_FAILURES -gt 0 &&\n\
         while test -e fence -a ! -e looked; do sleep 0.1; done\n";
     fs::write(&script, body).unwrap();
-    volume.refused(&["server", "--slot", "0", "--fence", "v", "v"], "--fence names one");
+    volume.refused(&["server", "--slot", "0", "--fence", "v", "v"], "is not an executable file");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     let mut server = volume.serve(&["--fence", script.to_str().unwrap()]);
     let mut mount = volume.mount();
@@ -147,10 +148,10 @@ fn what_a_dead_mount_was_lent_is_free_when_it_is_fenced() {
     volume.assert_clean();
 }
 
-/// Nothing that a killed mount had is waited for: neither for a recovery window, nor for what it
-/// may still write into its files.
+/// The killed client's locks are released without waiting for the recovery window or the I/O
+/// lifetime.
 #[test]
-fn a_mount_that_is_killed_is_proven_gone_by_its_witness() {
+fn watchdog_confirms_the_death_of_a_killed_mount() {
     let Some(volume) = Volume::make_with("60000") else { return };
     let mut server = volume.serve(&[]);
     let mut killed = volume.mount_with("killed", &[]);
@@ -165,10 +166,10 @@ fn a_mount_that_is_killed_is_proven_gone_by_its_witness() {
     assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
     let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&1.into(), &0.into()));
-    volume.refused(&["fenced", "v", &client], "knows no mount");
+    volume.refused(&["fenced", "v", &client], "has no client");
     drop(killed);
     other.stop();
-    // There is nobody to be told. When a leader listens again, it is.
+    // Without a leader, the watchdog retries its report until one listens.
     let mut again = volume.mount_with("killed", &[]);
     let client = volume.client();
     server.kill();
@@ -181,37 +182,37 @@ fn a_mount_that_is_killed_is_proven_gone_by_its_witness() {
 }
 
 #[test]
-fn an_operators_word_ends_the_waiting_for_a_dead_mount() {
+fn manual_fence_releases_a_dead_client() {
     let Some(volume) = Volume::make() else { return };
-    volume.refused(&["fenced", "v", "1"], "no server listens");
+    volume.refused(&["fenced", "v", "1"], "no server is running");
     let mut server = volume.serve(&[]);
     let mut mount = volume.mount();
     let client = volume.client();
     volume.refused(&["fenced", "v", &client], "is connected");
-    volume.refused(&["fenced", "v", "4711"], "knows no mount 4711");
+    volume.refused(&["fenced", "v", "4711"], "has no client 4711");
     mount.0.kill();
     until("its connection has ended", || (volume.leader()["clients_connected"] == 0).then_some(()));
     let said = volume.outrider(&["fenced", "v", &client]);
     assert!(said.status.success(), "{said:?}");
-    // Nobody had to wait for a recovery window, nor is anything kept back.
+    // There was no wait for the recovery window, and nothing is quarantined.
     let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&0.into(), &0.into()));
-    volume.refused(&["fenced", "v", &client], "knows no mount");
+    volume.refused(&["fenced", "v", &client], "has no client");
     server.stop();
     volume.assert_clean();
 }
 
-/// What a copy of a volume in use looks like: nobody was stopped, and a mount is recorded.
+/// The state of a copy of a volume in use: no clean shutdown, and a recorded client.
 #[test]
-fn a_configuration_waits_for_recorded_mounts_unless_an_operator_answers_for_them() {
+fn tune_rejects_recorded_clients_unless_fenced() {
     let Some(volume) = Volume::make() else { return };
     let mut server = volume.serve(&[]);
     let mut mount = volume.mount();
     let client = volume.client();
     mount.0.kill();
     server.kill();
-    volume.refused(&["tune", "-L", "copy", "v"], &format!("mount {client} of v is recorded"));
-    volume.refused(&["tune", "--forget-commits", "v"], "say so with --fenced any");
+    volume.refused(&["tune", "-L", "copy", "v"], &format!("client {client} of v is recorded"));
+    volume.refused(&["tune", "--forget-commits", "v"], "confirm with --fenced any");
     assert_eq!(volume.generation(), 1);
     let said = volume.outrider(&["tune", "-L", "copy", "--fenced", "any", "v"]);
     assert!(said.status.success(), "{said:?}");

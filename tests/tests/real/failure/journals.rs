@@ -1,6 +1,6 @@
-//! Journals, as programs and operators meet them.
+//! Journals, as seen by programs and operators.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{program, until};
@@ -22,18 +22,18 @@ fn json(command: &str, path: &Path, after: &[&str]) -> Value {
     serde_json::from_str(&said(&[command, "--json"], path, after)).unwrap()
 }
 
-/// Syncs a file on a mount; says whether that has a journal.
+/// Syncs a file on a mount, and returns whether the volume then has a journal.
 pub(crate) fn has_journal(volume: &Volume, at: &Path) -> bool {
     File::create(at.join("synced")).unwrap().sync_all().unwrap();
     json("print", &volume.device(), &["journals"])["journals"] != Value::Array(Vec::new())
 }
 
 #[test]
-fn what_is_synced_without_a_server_is_shown_read_in_a_snapshot_and_replayed() {
+fn syncs_without_server_are_reported_readable_and_replayed() {
     // The mount's lease outlasts this test on a busy machine.
     let Some(volume) = Volume::of_voters("1G", 1, 120_000) else { return };
     let (mut server, device) = (volume.serve(), volume.device());
-    let (mount, at) = volume.mount_with("one", "nowitness");
+    let (mount, at) = volume.mount_with("one", "nowatchdog");
     let [mut all, mut data, mut each] =
         [("all", OFlags::empty()), ("data", OFlags::empty()), ("each", OFlags::DSYNC)].map(
             |(name, flag)| {
@@ -42,7 +42,7 @@ fn what_is_synced_without_a_server_is_shown_read_in_a_snapshot_and_replayed() {
                 options.open(at.join(name)).unwrap()
             },
         );
-    // With this it has all locks and blocks that it needs.
+    // After this write the client has all the locks and blocks that it needs.
     data.write_all(b"DA").unwrap();
     server.kill();
     all.write_all(b"all").and_then(|()| all.sync_all()).unwrap();
@@ -77,7 +77,7 @@ fn what_is_synced_without_a_server_is_shown_read_in_a_snapshot_and_replayed() {
     let client = journal["client"].to_string();
     let mut fenced = Command::new(program());
     fenced.arg("fenced").arg(&device).arg(client);
-    until("the word is taken", || fenced.status().unwrap().success().then_some(()));
+    until("the manual fence is accepted", || fenced.status().unwrap().success().then_some(()));
     server.hear("are replayed");
     has_all("two", "rw");
     server.stop();
@@ -86,13 +86,13 @@ fn what_is_synced_without_a_server_is_shown_read_in_a_snapshot_and_replayed() {
 }
 
 #[test]
-fn a_mount_has_a_journal_unless_it_is_told_not_to() {
+fn journal_is_on_unless_nojournal() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     for (options, has_one) in [("rw", true), ("nojournal", false)] {
         let (mount, at) = volume.mount_with(options, options);
         assert_eq!(has_journal(&volume, &at), has_one);
-        assert_eq!(said(&["status"], &at, &[]).contains("OLDEST UNSENT"), has_one);
+        assert_eq!(said(&["status"], &at, &[]).contains("OLDEST UNCOMMITTED"), has_one);
         mount.stop();
     }
     server.stop();

@@ -1,6 +1,6 @@
-//! The process of a mount: how it is asked to end, what it loses then, and who is told.
+//! The mount process: signals, unmounting, and reports of lost changes.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
@@ -14,10 +14,10 @@ use std::process::{Command, Output};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Signals that are further apart are more than one request.
+/// Signals this far apart count as separate shutdown requests.
 const APART: Duration = Duration::from_millis(1100);
 
-/// A mount with a change that only it knows of, because there is no server any more.
+/// A mount with an uncommitted change and no server.
 fn mount_alone(volume: &Volume) -> (Mount, PathBuf) {
     let mut server = volume.serve();
     let (mount, at) = volume.mount_with("at", "nojournal,sync_timeout=1");
@@ -39,19 +39,19 @@ fn await_unmounted(at: &Path) {
     });
 }
 
-/// What an unmount says that has lost something.
+/// Asserts that an unmount reports lost changes and fails.
 fn assert_lost(umount: &mut Process, says: &str) {
     umount.hear(says);
     assert_eq!(umount.end().code(), Some(1));
 }
 
 #[test]
-fn one_request_to_end_loses_nothing_that_still_leaves() {
+fn single_shutdown_request_loses_no_changes() {
     let Some(volume) = Volume::make("64M") else { return };
     let (mut mount, at) = mount_alone(&volume);
     // umount(8) calls statfs first, which needs no server. umount(2) returns at the sync timeout.
     assert!(Command::new("umount").arg("-i").arg(&at).status().unwrap().success());
-    // As when a session ends.
+    // The signals at the end of a login session.
     mount.process.signal(Signal::TERM);
     thread::sleep(Duration::from_millis(100));
     mount.process.signal(Signal::HUP);
@@ -66,7 +66,7 @@ fn one_request_to_end_loses_nothing_that_still_leaves() {
 }
 
 #[test]
-fn who_unmounts_is_told_what_was_lost() {
+fn umount_reports_lost_changes() {
     let Some(volume) = Volume::make("64M") else { return };
     let (mut mount, at) = mount_alone(&volume);
     let mut asked = umount(&at);
@@ -74,33 +74,33 @@ fn who_unmounts_is_told_what_was_lost() {
     mount.process.signal(Signal::TERM);
     thread::sleep(APART);
     mount.process.signal(Signal::TERM);
-    assert_lost(&mut asked, "ended before all was durable");
+    assert_lost(&mut asked, "exited before all changes were durable");
     assert_eq!(mount.process.end().code(), Some(1));
 
     let (mount, at) = mount_alone(&volume);
     let mut asked = umount(&at);
     await_unmounted(&at);
     mount.kill();
-    assert_lost(&mut asked, "its process died before it had left the volume");
+    assert_lost(&mut asked, "its process died before it left the volume");
 }
 
 #[test]
-fn who_unmounts_what_the_servers_have_given_up_is_told() {
+fn umount_reports_eviction() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
-    // Stopped for longer than others wait for it, with nobody there who would kill it.
+    // The mount is paused past the recovery window, without a watchdog to kill it.
     let mut server = volume.serve();
-    let (mut mount, at) = volume.mount_with("at", "nowitness");
+    let (mut mount, at) = volume.mount_with("at", "nowatchdog");
     mount.process.signal(Signal::STOP);
     server.hear("is evicted");
     mount.process.signal(Signal::CONT);
-    mount.process.hear("have given this mount up");
-    assert_lost(&mut umount(&at), "have given this mount up: what was not durable is lost");
+    mount.process.hear("this client was evicted");
+    assert_lost(&mut umount(&at), "this client was evicted; unsynced changes are lost");
     assert_eq!(mount.process.end().code(), Some(1));
     server.stop();
 }
 
 #[test]
-fn a_dead_mount_is_told_of_and_can_be_taken_away() {
+fn dead_mount_is_reported_and_can_be_unmounted() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("at");
@@ -112,7 +112,7 @@ fn a_dead_mount_is_told_of_and_can_be_taken_away() {
     let said = String::from_utf8(refused.stderr).unwrap();
     assert!(!refused.status.success() && said.lines().count() == 1, "{said}");
     assert!(said.contains(&format!("`umount -l {}`", at.display())), "{said}");
-    assert_lost(&mut umount(&at), "its process died before it had left the volume");
+    assert_lost(&mut umount(&at), "its process died before it left the volume");
     assert!(again().status.success());
     // As umount(8) calls it.
     let called = volume.at("sbin").join("umount.fuse.outrider");
@@ -125,7 +125,7 @@ fn a_dead_mount_is_told_of_and_can_be_taken_away() {
 }
 
 #[test]
-fn who_unmounts_is_told_who_else_has_the_mount() {
+fn umount_names_processes_in_other_namespaces() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("at");
@@ -140,7 +140,7 @@ fn who_unmounts_is_told_who_else_has_the_mount() {
 }
 
 #[test]
-fn who_unmounts_by_force_waits_for_nobody_who_uses_it() {
+fn forced_umount_ignores_open_files() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("at");
@@ -159,7 +159,7 @@ fn who_unmounts_by_force_waits_for_nobody_who_uses_it() {
     volume.check();
 }
 
-/// The process in the background that a mount command has started.
+/// The background process that a mount command has started.
 fn background(mount: &Process) -> u32 {
     let children = format!("/proc/{0}/task/{0}/children", mount.id());
     until("it has started one", || {
@@ -175,20 +175,20 @@ fn a_mount_command_that_is_interrupted_leaves_nothing_behind() {
     command.args(["mount", "-o", "noserver=wait"]).arg(volume.device()).arg(&at);
     let mut mount = Process::start(&mut command);
     let stays = background(&mount);
-    // It waits for a server once it has a witness.
+    // It waits for a server once it has a watchdog.
     let children = format!("/proc/{stays}/task/{stays}/children");
     until("it waits", || (!fs::read_to_string(&children).ok()?.trim().is_empty()).then_some(()));
     mount.signal(Signal::TERM);
     assert!(!mount.end().success());
-    mount.hear("asked to end before");
+    mount.hear("interrupted before");
     until("nothing is left", || {
-        // Its status may be for nobody.
+        // It may remain a zombie if no process reaps it.
         let stat = fs::read_to_string(format!("/proc/{stays}/stat")).unwrap_or_default();
         (stat.is_empty() || stat.contains(") Z ")).then_some(())
     });
 }
 
-/// Writes a file and has it made durable. A signal is handled meanwhile.
+/// Writes and syncs a file, with a signal handler installed.
 const SYNCS: &str = r#"
     use IO::Handle;
     $SIG{USR1} = sub { print STDERR "handled\n" };
@@ -201,19 +201,19 @@ const SYNCS: &str = r#"
 "#;
 
 #[test]
-fn a_signal_that_is_handled_ends_no_request_and_one_that_kills_does() {
+fn only_fatal_signals_abort_requests() {
     let Some(volume) = Volume::make("64M") else { return };
     let (mount, at) = mount_alone(&volume);
     let [mut stays, mut dies] = ["stays", "dies"].map(|name| {
         let mut process =
             Process::start(Command::new("perl").args(["-e", SYNCS]).arg(at.join(name)));
         process.hear("syncs");
-        // It has asked the kernel by then.
+        // By then it is in fsync(2).
         thread::sleep(Duration::from_millis(100));
         process.signal(Signal::USR1);
         process
     });
-    // Longer than a request goes on that is given up.
+    // Longer than the delay before an interrupted request is aborted.
     thread::sleep(Duration::from_millis(1500));
     dies.signal(Signal::TERM);
     assert!(!dies.end().success());
@@ -226,7 +226,7 @@ fn a_signal_that_is_handled_ends_no_request_and_one_that_kills_does() {
 }
 
 #[test]
-fn one_mount_too_many_is_told_so_at_once() {
+fn client_limit_is_reported_at_once() {
     let Some(volume) = Volume::make_for("64M", 1) else { return };
     let mut server = volume.serve();
     let (mount, _) = volume.mount("at");
@@ -234,10 +234,10 @@ fn one_mount_too_many_is_told_so_at_once() {
     let mut command = Command::new(program());
     let started = Instant::now();
     let mut other = Process::start(command.arg("mount").arg(volume.device()).arg(&at));
-    other.hear("no room for one more mount");
+    other.hear("client limit is reached");
     assert_eq!(other.end().code(), Some(1));
     assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
-    // Whose process is gone makes room, which is waited for.
+    // A dead client's record is released, and the new mount waits for that.
     mount.kill();
     volume.mount("other").0.stop();
     server.stop();

@@ -1,6 +1,6 @@
-//! A mount whose server is gone: what waits, what fails, and what status says.
+//! A mount without a server: blocked and failing requests, and the output of `status`.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, memory_dir, program, until, unused_port};
@@ -42,7 +42,7 @@ fn status(dir: &Path, path: &str) -> (Option<i32>, Value) {
 }
 
 #[test]
-fn without_a_server_requests_fail_after_the_time_and_status_says_why() {
+fn requests_time_out_without_server_and_status_explains() {
     if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
         println!("skipped: needs root and /dev/fuse");
         return;
@@ -67,11 +67,11 @@ fn without_a_server_requests_fail_after_the_time_and_status_says_why() {
     assert_eq!((&client["standing"], &client["connected"]), (&"mounted".into(), &true.into()));
 
     server.kill();
-    // What is asked while nobody serves waits at first, and ends in time.
+    // Without a server a request blocks, then fails at the timeout.
     let (told, ended) = channel();
     let asked = at.clone();
     thread::spawn(move || {
-        // What the mount may still answer by itself it does, until its lease is over.
+        // The mount answers from its cache until its lease expires.
         let mut error = None;
         while error.is_none() {
             error = fs::metadata(asked.join("absent"))
@@ -81,7 +81,7 @@ fn without_a_server_requests_fail_after_the_time_and_status_says_why() {
         }
         told.send(error.unwrap()).unwrap();
     });
-    // Any path in the mount will do, and none is looked at.
+    // `status` accepts any path in the mount, and does not access it.
     for path in ["at", "at/dir/file", "link/dir"] {
         let (code, shown) = status(dir.path(), path);
         assert_eq!((code, &shown["leader"]["answers"]), (Some(3), &false.into()), "{shown}");

@@ -1,6 +1,6 @@
-//! A system that shuts down asks a server and a mount to end at about one time.
+//! Host shutdown, in which a server and a mount get SIGTERM at about the same time.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, memory_dir, program, until, unused_port};
@@ -22,7 +22,7 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     let dir = memory_dir();
     let command = |args: &[&str]| {
         let mut command = Command::new(program());
-        // What systemd says then is asked for by name.
+        // The server finds the fake systemctl through PATH.
         command.args(args).current_dir(dir.path()).env("PATH", dir.path());
         command
     };
@@ -35,18 +35,18 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     server.hear("listens at");
     let at = dir.path().join("at");
     fs::create_dir(&at).unwrap();
-    // So each sync shows that the server serves.
+    // Without a journal, each sync proves that the server is running.
     let mut mount = command(&["mount", "-f", "-o", "nojournal", "v", "at"]);
     let mut mount = Process::start(mount.env("PATH", std::env::var_os("PATH").unwrap()));
     mount.hear("is mounted at");
 
     server.signal(Signal::TERM);
-    server.hear("until this host's mounts have left");
+    server.hear("serving until its mounts have left");
     fs::write(at.join("last"), "words").unwrap();
     File::open(at.join("last")).unwrap().sync_all().unwrap();
     assert!(server.is_running());
 
-    // It is detached, and somebody still writes.
+    // The mount is detached while a file is still open for writing.
     let mut open = File::create(at.join("open")).unwrap();
     mount.signal(Signal::TERM);
     until("it is detached", || (!at.join("last").exists()).then_some(()));

@@ -691,7 +691,7 @@ fn changing_a_program_takes_its_capabilities() {
 }
 
 /// What the child process of the next tests runs, and what tells it how.
-const CHILD: &str = "fuse_front::child_that_mounts";
+const CHILD: &str = "fuse::protocol::child_that_mounts";
 const CHILD_AT: &str = "OUTRIDER_TEST_MOUNT_AT";
 const CHILD_MAY_MOUNT: &str = "OUTRIDER_TEST_MAY_MOUNT";
 

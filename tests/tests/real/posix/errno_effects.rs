@@ -228,10 +228,7 @@ fn filler(at: &Path) -> fs::File {
 fn fill(at: &Path) {
     const REFUSALS: u32 = 4;
     let mut file = filler(at);
-    let (mut end, mut len) = (file.metadata().unwrap().len(), 1 << 24);
-    while len >= 4096 {
-        match fallocate(&file, FallocateFlags::empty(), end, len) {
-            Ok(()) => end += len,
+    XX => end += len,
             Err(Errno::NOSPC) => len /= 2,
             Err(error) => panic!("{error}"),
         }

@@ -216,7 +216,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (one, a) = volume.mount("a");
-    let (mut other, b) = volume.mount_with("b", "nowitness");
+    let (mut other, b) = volume.mount_with("b", "nowatchdog");
     // Of one file a mount decides alone, of the other the leader does.
     let (alone, shared) = (open(&a, "alone"), open(&a, "shared"));
     let there = ["alone", "shared"].map(|name| open(&b, name));
@@ -236,7 +236,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
     server.hear("is evicted");
     until("its lock is free", || try_whole(&alone, NonBlockingLockExclusive).then_some(()));
     other.process.signal(Signal::CONT);
-    other.process.hear("have given this mount up");
+    other.process.hear("this client was evicted");
     assert!((&there[0]).write_all(b"mine").is_err());
     assert_eq!(flock(&there[0], NonBlockingLockShared), Err(rustix::io::Errno::IO));
     // A mount ends when nobody uses it any more.
@@ -290,7 +290,7 @@ fn host_and_process_of_who_holds_a_lock_or_waits_are_shown_on_every_host() {
     };
     let (here, pid) = (open(&a, "file"), std::process::id());
     assert_eq!((text(), holders(&b)), (String::new(), vec![]));
-    assert!(String::from_utf8(run(&b, &[]).stderr).unwrap().contains("no regular file"));
+    assert!(String::from_utf8(run(&b, &[]).stderr).unwrap().contains("not a regular file"));
 
     // Their mount decides alone, and they are more than one answer has room for.
     assert!(try_whole(&here, FlockOperation::NonBlockingLockShared));

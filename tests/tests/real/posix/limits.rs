@@ -52,7 +52,7 @@ fn requests_blocked_on_a_paused_host_delay_no_other_file() {
     const WAITERS: usize = 300;
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
-    let ((one, here), (paused, there)) = (volume.mount("a"), volume.mount_with("b", "nowitness"));
+    let ((one, here), (paused, there)) = (volume.mount("a"), volume.mount_with("b", "nowatchdog"));
     fs::create_dir(here.join("mine")).unwrap();
     fs::create_dir(there.join("theirs")).unwrap();
     fs::write(there.join("theirs/file"), "old").unwrap();

@@ -194,7 +194,7 @@ fn killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace() 
     let Some(volume) = volume_with_loop_devices() else { return };
     let mut server = volume.serve();
     let mut namespace = Namespace::new(&volume);
-    let (mut mount, _) = mount_by(namespace.command(program()), &volume, "fuseblk,nowitness");
+    let (mut mount, _) = mount_by(namespace.command(program()), &volume, "fuseblk,nowatchdog");
     namespace.holder.kill();
     mount.process.signal(rustix::process::Signal::KILL);
     assert!(!mount.process.end().success());
