@@ -30,7 +30,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Waits for the kernel's caches to expire, then reports the client's exit to the leader.
 pub(crate) fn report_exit(device: &Path, name: ClientName, cache_expiry: Duration) {
     std::thread::sleep(cache_expiry);
-    let (began, mut delay) = (Instant::now(), RETRY_DELAY_MIN);
+    let (began, mut delay, mut logged) = (Instant::now(), RETRY_DELAY_MIN, false);
     let (client, volume) = (name.client, device.display());
     while device.exists() {
         let Err(why) = send_report(device, name) else {
@@ -43,7 +43,8 @@ pub(crate) fn report_exit(device: &Path, name: ClientName, cache_expiry: Duratio
             return warn(&format!("{failed}; giving up, so confirm it with outrider fenced"));
         }
         // Once, to explain why this process is still running.
-        if delay < RETRY_DELAY_MAX && delay * 2 >= RETRY_DELAY_MAX {
+        if !logged && began.elapsed() >= RETRY_DELAY_MAX {
+            logged = true;
             let minutes = REPORT_TIMEOUT.as_secs() / 60;
             notice(&format!("{failed}; the watchdog retries for up to {minutes} minutes"));
         }
