@@ -33,7 +33,8 @@ pub(crate) struct Work {
 pub(crate) fn compare(here: &mut Host, work: Work) -> Option<usize> {
     let Work { seed, cast, space, steps, look_every } = work;
     let beside = tempfile::tempdir_in(reference_place()?).expect("temporary directory");
-    set_permissions(beside.path(), Permissions::from_mode(0o777)).expect("the test owns the directory");
+    set_permissions(beside.path(), Permissions::from_mode(0o777))
+        .expect("the test owns the directory");
     let mut there = Host::new(beside.path().to_owned());
     let (mut there_was, mut here_was) = (there.snapshot(), here.snapshot());
     let mut succeeded = 0;

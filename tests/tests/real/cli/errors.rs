@@ -68,7 +68,11 @@ fn foreign_signature_is_named_in_error() {
     let file = dir.path().join("disk");
     File::create(&file).unwrap().set_len(64 << 20).unwrap();
     let name = file.to_str().unwrap();
-    refused(&mut outrider(&["status", name]), 1, &["no Outrider volume; outrider mkfs creates one"]);
+    refused(
+        &mut outrider(&["status", name]),
+        1,
+        &["no Outrider volume; outrider mkfs creates one"],
+    );
     let disk = File::options().write(true).open(&file).unwrap();
     disk.write_all_at(b"EFI PART", 512).unwrap();
     let says = ["holds a GPT partition table, not an Outrider volume"];

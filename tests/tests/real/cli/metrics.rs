@@ -176,10 +176,7 @@ fn mount_serves_metrics_without_memory_growth() {
         .output()
         .unwrap();
     let said = String::from_utf8(second.stderr).unwrap();
-    assert_eq!(
-        said.lines().filter(|line| line.contains("the port is in use")).count(),
-        1
-    );
+    assert_eq!(said.lines().filter(|line| line.contains("the port is in use")).count(), 1);
     mount.stop();
     server.stop();
 }

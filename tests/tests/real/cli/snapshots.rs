@@ -129,7 +129,10 @@ fn snapshots_are_readable_beside_the_live_volume() {
     let up = metrics.lines().find(|line| line.starts_with("outrider_up{")).unwrap();
     assert!(up.ends_with(" 0") && !metrics.contains("outrider_mounts{"), "{metrics}");
     let refused = outrider(&["status"], &mount.at);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("is a snapshot mount"), "{refused:?}");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("is a snapshot mount"),
+        "{refused:?}"
+    );
     let unmounted = outrider(&["umount"], &mount.at);
     assert!(unmounted.status.success(), "{unmounted:?}");
     others.into_iter().for_each(Mount::stop);

@@ -228,9 +228,15 @@ fn filler(at: &Path) -> fs::File {
 fn fill(at: &Path) {
     const REFUSALS: u32 = 4;
     let mut file = filler(at);
-    XX => end += len,
-            Err(Errno::NOSPC) => len /= 2,
-            Err(error) => panic!("{error}"),
+    let mut end = file.metadata().unwrap().len();
+    // Each ENOSPC takes a second, so only two lengths are tried.
+    for len in [1 << 20, 4096] {
+        loop {
+            match fallocate(&file, FallocateFlags::empty(), end, len) {
+                Ok(()) => end += len,
+                Err(Errno::NOSPC) => break,
+                Err(error) => panic!("{error}"),
+            }
         }
     }
     let mut refused = 0;
