@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Reads an Outrider volume and says what is in it, as JSON.
+"""Reads an Outrider volume and prints its contents as JSON.
 
-Written from docs/internals/format*.md alone, with nothing but Python's standard library: a second
-opinion on what the bytes mean. Every checksum and structure that can be reached from the newest
-root is verified; the first thing that is wrong ends it, with one line on stderr and status 1.
+An independent implementation, written from the format documents alone with Python's standard
+library. It verifies every checksum and structure that is reachable from the newest root. At the
+first error it prints one line on stderr and exits with status 1.
 
     read_volume.py [--tree] IMAGE
 
-With --tree every path is told, with what is there.
+With --tree it also prints every path and its contents.
 """
 
 import json
@@ -100,7 +100,7 @@ class Volume:
         return self.file.read(BLOCK)
 
     def open(self, blkno, magic, seq=None, seed=None):
-        """A metadata block, checked as far as its header goes; its seq and its bytes."""
+        """Verifies a metadata block's header and checksum; returns its seq and bytes."""
         data = self.read(blkno)
         crc, kind, fsid, at, found = struct.unpack_from("<I4sQQQ", data)
         seed = self.seed if seed is None else seed
@@ -165,7 +165,7 @@ class Volume:
     # Quorum blocks.
 
     def read_quorum(self, slot):
-        """The state of a voter's block; None when it is blank."""
+        """The state of a quorum block, or None if it is blank."""
         seq, data = self.open(32 + slot, b"ORqu")
         demand(data[148] <= 3, f"slot {slot}: flags")
         demand(not any(data[149:152]) and not any(data[160:]), f"slot {slot}: reserved bytes")
@@ -279,7 +279,7 @@ class Volume:
         return extents
 
     def read_trees(self, root):
-        """Walks all trees but the manifest; how many items each has."""
+        """Walks all trees but the manifest; returns the number of items in each."""
         counts, trees = {}, root["trees"]
         free = []
         for key, value in self.items(trees["free_by_block"], 1):
@@ -397,7 +397,7 @@ class Volume:
         return items
 
 
-# What the items mean.
+# Interpretation of items.
 
 KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o120000: 5, 0o140000: 6}
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
@@ -419,13 +419,13 @@ class Inode:
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
         demand(self.rdev == 0 or self.kind in (1, 3), f"inode {ino}: rdev")
         demand(self.size == 0 or self.kind in (DIRECTORY, REGULAR, SYMLINK), f"inode {ino}: size")
-        # What belongs to it: extents by last block, parts by number, entries by position.
+        # The inode's items: extents by last block, parts by number, entries by position.
         self.extents, self.target, self.xattrs, self.entries, self.by_name = [], [], {}, {}, {}
         self.backs = []
 
 
 class Files:
-    """All inodes and what belongs to them, every item being of use to somebody."""
+    """All inodes with their items. Every item must have an owner."""
 
     def __init__(self, volume, items):
         self.volume = volume
@@ -571,7 +571,7 @@ class Files:
             demand(names == 0, f"directory {inode.ino}: a name")
 
     def content(self, inode):
-        """What is in a file: what has no block reads as zeros."""
+        """A file's contents. Holes read as zeros."""
         data = bytearray(-(-inode.size // BLOCK) * BLOCK)
         for last, start, count, flags in inode.extents:
             for number in range(count if start and not flags else 0):
@@ -581,7 +581,7 @@ class Files:
         return bytes(data[:inode.size])
 
     def walk(self):
-        """Every path, in order, and what is there."""
+        """Every path, in order, with its contents."""
         told, todo, seen = [], [(b"", 1)], set()
         while todo:
             path, ino = todo.pop()
@@ -627,7 +627,7 @@ def summary(path, with_tree):
     runs = volume.read_manifest(root)
     counts["manifest"] = len(runs)
     items = {}
-    # From older to newer, so that the newest is left.
+    # From oldest to newest, so that the newest version wins.
     for run in sorted(runs, key=lambda run: (-run["level"], run["order"])):
         items.update(volume.read_run(run))
     files = Files(volume, items)

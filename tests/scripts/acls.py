@@ -1,7 +1,7 @@
-"""Random work with access control lists, by several users, in the directory ARGV[1].
+"""Random ACL operations by several users in the directory ARGV[1].
 
-What is drawn follows from the seed ARGV[2], and from nothing that the file system says. Each step
-prints how it ended; at the end it prints what everything has become.
+The operations depend only on the seed ARGV[2], not on the file system's results. The script prints
+the result of each step, and the final state of all files.
 """
 
 import errno
@@ -21,17 +21,17 @@ os.chdir(sys.argv[1])
 
 
 def acl():
-    """A list as the kernel takes it, mostly."""
-    nobody = 0xFFFF_FFFF
+    """A random ACL in the kernel's format, usually valid."""
+    no_id = 0xFFFF_FFFF
     named = [(2, user) for user in USERS if draw.random() < 0.5]
     groups = [(8, group) for group in GROUPS if draw.random() < 0.5]
-    who = [(1, nobody), *named, (4, nobody), *groups]
+    tags = [(1, no_id), *named, (4, no_id), *groups]
     if named or groups or draw.random() < 0.3:
-        who.append((16, nobody))
-    who.append((32, nobody))
+        tags.append((16, no_id))
+    tags.append((32, no_id))
     if draw.random() < 0.05:
-        who.pop(draw.randrange(len(who)))
-    entries = (struct.pack("<HHI", tag, draw.randrange(8), name) for tag, name in who)
+        tags.pop(draw.randrange(len(tags)))
+    entries = (struct.pack("<HHI", tag, draw.randrange(8), name) for tag, name in tags)
     return struct.pack("<I", 2) + b"".join(entries)
 
 
@@ -83,7 +83,7 @@ for count in range(int(sys.argv[3])):
         ended = errno.errorcode[error.errno]
     os.seteuid(0)
     os.setegid(0)
-    # However far the step came, the next draws the same.
+    # The next step's random numbers do not depend on how far this step got.
     draw.setstate(state)
     draw.random()
     print(count, user, name, path, ended)

@@ -1,4 +1,4 @@
-"""What common programs ask of a mount for each small file, and how soon another host sees a change:
+"""Counts FUSE requests per small file for common programs, and times visibility on another host:
 count_requests.py MOUNT MOUNT.
 """
 
@@ -14,7 +14,7 @@ FILES = 200
 
 
 def requests():
-    # A mount hears later that a file was closed.
+    # RELEASE arrives after close(2) has returned.
     time.sleep(0.02)
     lines = os.getxattr(HERE, "outrider.counters").decode().splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith("fuse."))
@@ -41,7 +41,7 @@ with tempfile.TemporaryDirectory() as source:
     count("rsync", f"rsync -a {source}/tree/ synced")
 run("sleep 1; cd tree; git init -q; git add .; git -c user.name=a -c user.email=a commit -qm a")
 for name, command in [("git status", "git -C tree status"), ("cat", "cat copied/*/*")]:
-    # Until nothing is believed any more.
+    # Wait until all TTLs have expired.
     time.sleep(4)
     count(name, command)
     count("again", command)

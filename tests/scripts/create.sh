@@ -1,12 +1,12 @@
 #!/bin/sh
-# Makes files of 4 KiB in one directory of a mount, and says what that cost.
+# Creates 4 KiB files in one directory of a mount, and prints the cost.
 #
 #   cargo xtask bench create
 #
-# FILES  how many; 10000, if nothing is said
+# FILES  the number of files (default: 10000)
 #
-# Fails if a file costs 0.05 requests to the server or more: names are made in the mount's memory,
-# and what is sent is for many of them.
+# Fails at 0.05 or more server requests per file: creates are applied in the client's memory and
+# committed in batches.
 
 set -eu
 
@@ -20,7 +20,7 @@ sent() {
     echo "$counters" | awk '/^sent[.]/ { sum += $2 } END { print sum }'
 }
 
-# Nothing but what the shell does itself; nanoseconds.
+# Uses only shell builtins. Times are in nanoseconds.
 make() {
     begun=$(date +%s%N)
     number=0

@@ -1,9 +1,9 @@
-"""SQLite and PostgreSQL are killed with their mount, and go on on another host; then pgbench.
+"""Kills SQLite and PostgreSQL with their mount and recovers them on another host; runs pgbench.
 
     OUTRIDER=PROGRAM python3 -B tests/scripts/databases.py [SECONDS]
 
-All commits that were acknowledged must be there. pgbench runs for so many seconds, three times in
-turn on the mount and on ext4 over the same kind of device. Needs Debian's package postgresql.
+All acknowledged commits must survive. pgbench runs for SECONDS, three times each on the mount and
+on ext4 over the same kind of device. Needs Debian's postgresql package.
 """
 
 import re
@@ -32,7 +32,7 @@ for number in range(1, {ROWS}):
 
 
 class Postgres:
-    """A server on a directory, which is made if it is new. It listens at a local socket only."""
+    """A server on a data directory, created if needed. It listens only on a Unix socket."""
 
     def __init__(self, cluster: Cluster, data: Path) -> None:
         self.sockets = cluster.dir / "sockets"
@@ -52,13 +52,13 @@ class Postgres:
         return [str(word) for word in (BIN / program, "-h", self.sockets, "-U", "postgres", *words)]
 
     def stop(self) -> None:
-        """Ends it in order."""
+        """Shuts it down cleanly."""
         self.process.send_signal(signal.SIGINT)
         self.process.wait(90)
 
 
 def kill_at_work(cluster: Cluster, client: list[str], server: list[int]) -> int:
-    """Kills a client that prints what it commits, and its host: the last that it has printed."""
+    """Kills a client that prints its commits, and its host; returns the last one printed."""
     said = cluster.dir / "acknowledged"
     with said.open("wb") as out, subprocess.Popen(client, stdout=out) as process:
         time.sleep(3.5)
@@ -69,14 +69,14 @@ def kill_at_work(cluster: Cluster, client: list[str], server: list[int]) -> int:
 
 
 def tell(what: str, acknowledged: int, found: int) -> None:
-    """Gives the account."""
+    """Reports the result."""
     print(f"{what}: {acknowledged} commits acknowledged, {found} of them on the other host")
     if found != acknowledged:
         sys.exit("commits are lost")
 
 
 def survive(cluster: Cluster) -> None:
-    """Both databases die."""
+    """Runs the crash test for both databases."""
     one, other = cluster.mounts
     for mode in "delete", "wal":
         last = kill_at_work(cluster, [sys.executable, "-c", SQLITE, str(one.at / mode), mode], [])
@@ -118,7 +118,7 @@ def race(cluster: Cluster, seconds: str) -> None:
 
 
 def main(seconds: str = "10") -> None:
-    """All of it."""
+    """Runs the crash tests and the benchmark."""
     with Cluster(servers=1, mounts=2, mib=2048) as cluster:
         survive(cluster)
         race(cluster, seconds)

@@ -1,8 +1,8 @@
-"""Four mounts sync small files while they and the leader are killed, paused and cut off.
+"""Four mounts sync small files while they and the leader are killed, paused and partitioned.
 
     OUTRIDER=PROGRAM python3 -B tests/scripts/deaths.py [MINUTES [SEED]]
 
-What was acknowledged is written down outside the volume. In the end all of it must be there.
+Acknowledged files are recorded outside the volume. At the end, all of them must exist.
 """
 
 import collections
@@ -17,18 +17,18 @@ import time
 
 from hosts import Cluster, Host, send, until
 
-# Between two files of one writer, in seconds: the volume holds a quarter of an hour of them.
+# Seconds between two files of one writer. The volume holds 15 minutes of them.
 PAUSE = 0.008
 CLONE_FILES = 0x400
 
 
 def content(name: str) -> bytes:
-    """What a file holds."""
+    """A file's contents."""
     return name.encode() * 100
 
 
 class Writer(threading.Thread):
-    """Syncs files on one mount: most in a directory of its own, some in that of all."""
+    """Syncs files on one mount: most in its own directory, some in a shared one."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(daemon=True)
@@ -40,8 +40,8 @@ class Writer(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        # A command that is to put a cable back must inherit no file of the mount behind it: it
-        # would wait to close that.
+        # A command that restores the network must not inherit a file of the partitioned mount,
+        # because closing it would block.
         if ctypes.CDLL(None).unshare(CLONE_FILES) != 0:
             raise OSError("a writer can't have descriptors of its own")
         for number in itertools.takewhile(lambda _: self.goes_on, itertools.count(1)):
@@ -53,7 +53,7 @@ class Writer(threading.Thread):
                 self.fails = True
 
     def put(self, number: int) -> None:
-        """Makes a file; now and then the one before it goes with the same fsync."""
+        """Creates a file. Sometimes the same fsync also deletes the previous one."""
         at = self.host.at
         name = f"{'all' if number % 300 == 0 else at.name}/{at.name}-{number}"
         with open(at / f"{name}.new", "xb", buffering=0) as file:
@@ -64,7 +64,7 @@ class Writer(threading.Thread):
                 try:
                     os.unlink(at / old)
                 except FileNotFoundError:
-                    # Either nothing is mounted, or it is lost: the account will tell.
+                    # The mount is absent or evicted. The final check finds any loss.
                     self.synced.append(old)
                     raise
             os.fsync(file.fileno())
@@ -81,7 +81,7 @@ def leader(cluster: Cluster) -> Host:
 
 
 def strike(host: Host, fault: str, seconds: float) -> None:
-    """Lets a host suffer."""
+    """Injects a fault into a host."""
     if fault == "killed":
         host.end(signal.SIGKILL)
     elif fault == "without power":
@@ -92,14 +92,14 @@ def strike(host: Host, fault: str, seconds: float) -> None:
         time.sleep(seconds)
         send(pids, signal.SIGCONT)
     else:
-        plug = host.plug_network if fault == "cut off" else host.plug_device
+        plug = host.plug_network if fault == "partitioned" else host.plug_device
         plug(False)
         time.sleep(seconds)
         plug(True)
 
 
 def revive(cluster: Cluster, writers: list[Writer]) -> None:
-    """Starts what has ended or was evicted, until all writers get on."""
+    """Restarts exited or evicted nodes until all writers make progress."""
     before = [len(writer.removed) for writer in writers]
 
     def all_get_on() -> bool:
@@ -118,25 +118,25 @@ def revive(cluster: Cluster, writers: list[Writer]) -> None:
 
 
 def main(minutes: str = "10", seed: str = "1") -> None:
-    """Strikes for so long, and gives the account."""
+    """Injects faults for the given time, then checks the files."""
     draw, end = random.Random(seed), time.monotonic() + 60 * float(minutes)
     struck: collections.Counter[str] = collections.Counter()
     with Cluster(servers=2, mounts=4, mib=2048) as cluster:
         writers = [Writer(host) for host in cluster.mounts]
         while time.monotonic() < end:
             time.sleep(draw.uniform(0.5, 2))
-            for who in draw.choice([["mount"], ["mount"], ["leader"], ["leader", "mount"]]):
-                faults_known = ["killed", "without power", "paused", "cut off", "without device"]
+            for role in draw.choice([["mount"], ["mount"], ["leader"], ["leader", "mount"]]):
+                faults_known = ["killed", "without power", "paused", "partitioned", "without device"]
                 fault = draw.choice(faults_known)
-                struck[f"{who} {fault}"] += 1
-                host = leader(cluster) if who == "leader" else draw.choice(cluster.mounts)
+                struck[f"{role} {fault}"] += 1
+                host = leader(cluster) if role == "leader" else draw.choice(cluster.mounts)
                 strike(host, fault, draw.choice([0.3, 1.5, 3, 13]))
             revive(cluster, writers)
         for writer in writers:
             writer.goes_on = False
         for writer in writers:
             writer.join(90)
-        # A mount that remembers nothing.
+        # Check through a mount with empty caches.
         cluster.mounts[0].end(signal.SIGKILL)
         cluster.mounts[0].start()
         at = cluster.mounts[0].at

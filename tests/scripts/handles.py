@@ -1,8 +1,8 @@
-"""File handles, as NFS servers keep them.
+"""File handles, as NFS servers use them.
 
-get PATH            prints the handle of what is there
+get PATH            prints the handle of PATH
 read PATH HANDLE    prints the contents of the file, or the names in the directory, that the handle
-                    leads to in the file system at PATH; or how that ended
+                    refers to in the file system at PATH; or the error
 """
 
 import ctypes

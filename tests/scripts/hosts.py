@@ -1,7 +1,7 @@
 """Hosts on one machine: each has a network namespace, and a loop device as its path to one disk.
 
-For scripts that run as root. The program is $OUTRIDER, or `outrider`. Whatever is made here is gone
-when the `with` of its cluster ends.
+For scripts that run as root. The program is $OUTRIDER, or `outrider`. All resources are released
+when the cluster's `with` block ends.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ LOOP_SET_STATUS64, LOOP_GET_STATUS64, SIZE_LIMIT_AT = 0x4C04, 0x4C05, 32
 
 
 def run(*command: object, **how: Any) -> str:
-    """What a command prints, which must succeed."""
+    """The output of a command that must succeed."""
     words = [str(word) for word in command]
     done = subprocess.run(words, text=True, capture_output=True, timeout=300, **how)
     if done.returncode != 0:
@@ -31,7 +31,7 @@ def run(*command: object, **how: Any) -> str:
 
 
 def until(what: str, is_so: Callable[[], object], seconds: float = 90) -> None:
-    """Waits for something."""
+    """Polls until a condition holds."""
     end = time.monotonic() + seconds
     while not is_so():
         if time.monotonic() > end:
@@ -40,7 +40,7 @@ def until(what: str, is_so: Callable[[], object], seconds: float = 90) -> None:
 
 
 def family(pid: int) -> list[int]:
-    """A process, and before it all that it has started."""
+    """A process's descendants, followed by the process."""
     children: list[str] = []
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -49,7 +49,7 @@ def family(pid: int) -> list[int]:
 
 
 def send(pids: list[int], number: int) -> None:
-    """Signals those of these processes that are still there."""
+    """Signals those of the processes that still exist."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
@@ -77,11 +77,11 @@ class Host:
         return ["nsenter", f"--net=/run/netns/{self.net}", OUTRIDER, *map(str, words)]
 
     def ask(self, *words: object) -> Any:
-        """What a command of the program says in JSON."""
+        """The JSON output of a command of the program."""
         return json.loads(run(*self.command(*words, "--json")))
 
     def start(self) -> None:
-        """Starts what it runs, anew. A mount is waited for."""
+        """Starts or restarts its node. Waits until a mount is ready."""
         self.lose_power()
         if self.slot is None:
             words = self.command("mount", "-f", "-o", self.options, self.device, self.at)
@@ -97,18 +97,18 @@ class Host:
         return f" {self.at} " in Path("/proc/mounts").read_text()
 
     def pids(self) -> list[int]:
-        """Its processes, witness first; none if it has ended."""
+        """Its processes, watchdog first; none if the node has exited."""
         is_running = self.process is not None and self.process.poll() is None
         return family(self.process.pid) if self.process and is_running else []
 
     def end(self, number: int) -> None:
-        """Signals its process alone, so that the witness sees it end."""
+        """Signals only the node's process, so that the watchdog sees it exit."""
         if self.process:
             self.process.send_signal(number)
             self.process.wait(90)
 
     def lose_power(self) -> None:
-        """Kills all its processes, so that nobody is told."""
+        """Kills all its processes, so that the exit is not reported."""
         pids = self.pids()
         send(pids, signal.SIGSTOP)
         send(pids, signal.SIGKILL)
@@ -117,7 +117,7 @@ class Host:
             run("umount", "--lazy", "--internal-only", "--no-canonicalize", self.at)
 
     def plug_network(self, is_plugged: bool) -> None:
-        """Pulls its cable, or puts it back."""
+        """Disconnects or reconnects its network."""
         run("ip", "-n", self.switch, "link", "set", self.port, "up" if is_plugged else "down")
 
     def plug_device(self, is_plugged: bool) -> None:
@@ -154,12 +154,12 @@ class Cluster(contextlib.ExitStack):
             raise
 
     def tell_failure(self, failure: object, *_: object) -> None:
-        """Shows the end of all logs, if something has gone wrong."""
+        """Prints the end of each log after a failure."""
         for log in sorted(self.dir.glob("log*")) if failure else []:
             print(log.name, *log.read_text().splitlines()[-12:], sep="\n  ", file=sys.stderr)
 
     def file(self, name: str, mib: int) -> Path:
-        """A file that is written in full, so that no later write has to find room."""
+        """A fully written file, so that no later write has to allocate."""
         path = self.dir / name
         run("dd", "if=/dev/zero", f"of={path}", "bs=1M", f"count={mib}", "oflag=direct")
         return path
@@ -179,12 +179,12 @@ class Cluster(contextlib.ExitStack):
         return name
 
     def said(self, words: str) -> list[str]:
-        """The lines of the servers' logs that have these words."""
+        """The lines of the servers' logs that contain these words."""
         lines = (line for host in self.servers for line in host.log.read_text().splitlines())
         return [line for line in lines if words in line]
 
     def check(self) -> str:
-        """Ends all hosts in order. The volume must be clean then, with nothing lent."""
+        """Shuts all hosts down cleanly. The volume must then be clean and have no loans."""
         for host in self.mounts:
             host.end(signal.SIGTERM)
         first = self.servers[0]

@@ -1,4 +1,4 @@
-"""What locks of files and access control lists cost, on the mounts MNT0 and MNT1 of one volume."""
+"""The cost of file locks and ACLs, on the mounts MNT0 and MNT1 of one volume."""
 
 import fcntl
 import multiprocessing
@@ -13,7 +13,7 @@ SECONDS = 2
 
 
 def counted(prefix):
-    """The sum of the first mount's counters that begin so."""
+    """The sum of the first mount's counters with this prefix."""
     lines = os.getxattr(MOUNTS[0], "system.outrider.counters").decode().splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(prefix))
 
@@ -42,7 +42,7 @@ def alone(name, lock):
 
 
 def contend(at):
-    """When this host got the lock and gave it up. It holds it until the other surely waits."""
+    """The times at which this host took and released the lock, held until the other waits."""
     turns = []
     with open(f"{at}/contended", "a") as file:
         for _ in rounds():
@@ -91,7 +91,7 @@ def requests(name, entries):
     open(name, "w").close()
     value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     os.setxattr(name, "system.posix_acl_access", value)
-    # Under a lock that is new the kernel is told little.
+    # TTLs are short under a newly granted lock.
     time.sleep(2)
     before = counted("fuse.")
     os.seteuid(1234)
@@ -101,7 +101,7 @@ def requests(name, entries):
     return (counted("fuse.") - before) / opens
 
 
-# A call that the mount refuses unseen costs what FUSE does.
+# A call that the mount rejects at once measures the FUSE overhead.
 alone("nothing", lambda file, _: os.isatty(file.fileno()))
 alone("flock", fcntl.flock)
 alone("fcntl", fcntl.lockf)

@@ -1,6 +1,6 @@
-"""What root of a user namespace does with files in the directory ARGV[1]; how each step ended.
+"""File operations by root of a user namespace in the directory ARGV[1], with their results.
 
-With ARGV[2] he sees the directory through an id-mapped mount.
+With ARGV[2], the directory is accessed through an ID-mapped mount.
 """
 
 import ctypes
@@ -20,7 +20,7 @@ open(f"{at}/foreign", "w").close()
 
 
 def steps():
-    """As tools do that unpack an image of a container."""
+    """The steps of a tool that unpacks a container image."""
     yield "make", lambda: open("mine", "w").close()
     yield "give", lambda: os.chown("mine", 5, 6)
     yield "set-ID", lambda: os.chmod("mine", 0o6755)
@@ -31,9 +31,9 @@ def steps():
     yield "fill it", lambda: open("dir/file", "w").close()
     yield "give what is another's", lambda: os.chown("foreign", 5, 6)
     yield "change what is another's", lambda: os.chmod("foreign", 0o777)
-    yield "give to nobody here", lambda: os.chown("mine", 70000, -1)
+    yield "give to an unmapped user", lambda: os.chown("mine", 70000, -1)
     yield "become a user", lambda: os.setuid(5)
-    yield "change his own", lambda: os.chmod("dir", 0o700)
+    yield "change its own", lambda: os.chmod("dir", 0o700)
     yield "change that of another user", lambda: os.chmod("mine", 0o777)
     yield "take it", lambda: os.chown("mine", 5, -1)
 

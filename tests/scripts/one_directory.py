@@ -1,7 +1,7 @@
-"""Creators, renamers and readers of two hosts in one directory, and a check of each look:
+"""Creates, renames and lookups on two hosts in one directory, with a check of each lookup:
 one_directory.py MOUNT MOUNT SECONDS.
 
-Bursts and pauses take turns, so that kernels come to believe what they see.
+Bursts alternate with pauses, so that the kernels start to cache dentries and attributes.
 """
 
 import multiprocessing
@@ -16,7 +16,7 @@ END = START + float(sys.argv[3])
 FILES = 4
 HANGS = 60
 PROCESSES = multiprocessing.get_context("fork")
-# Of each file: a count that is odd while it changes, its name (0: none), permissions and size.
+# For each file: a version (odd during a change), its name (0: none), permissions and size.
 TRUTH = [PROCESSES.Array("q", 4) for _ in range(FILES)]
 
 

@@ -1,6 +1,6 @@
-"""What kernels keep of files, while two hosts use them: pages.py MOUNT MOUNT SECONDS CASE...
+"""Page cache coherence while two hosts use a file: pages.py MOUNT MOUNT SECONDS CASE...
 
-SECONDS is how long each race goes on. The cases "kept" and "asynchronous" need -o pagecache on the
+SECONDS is the duration of each race. The cases "kept" and "asynchronous" need -o pagecache on the
 second mount, and "strict" needs default options.
 """
 
@@ -25,7 +25,7 @@ def make(name, data):
     paths = [f"{host}/{name}" for host in HOSTS]
     with open(paths[0], "wb") as file:
         file.write(data)
-    # A mount hears later that a file was closed.
+    # RELEASE arrives after close(2) has returned.
     time.sleep(0.05)
     return paths
 
@@ -36,7 +36,7 @@ def content(path):
 
 
 def rounds():
-    """1, 2, ... for as long as a race goes on, and at least a few."""
+    """1, 2, ... for the duration of a race, and at least a few."""
     end, count = time.monotonic() + SECONDS, 0
     while (began := time.monotonic()) < end or count < 3:
         count += 1
@@ -93,7 +93,7 @@ def strict():
 
 
 def kept():
-    """A file is read from the mount once, until it changes; also if size and time stay."""
+    """A file stays cached until it changes, even if the change keeps its size and mtime."""
 
     def is_spared(size, readings):
         path = make("spared", b"")[1]
@@ -102,7 +102,7 @@ def kept():
         os.unlink(path)
         return counts[-2] == counts[-1]
 
-    # A kernel may give pages up whenever it likes, and some do so although they have memory.
+    # A kernel may reclaim pages at any time, and some do so without memory pressure.
     for size, readings in [(5, 2), (17 << 20, 2)]:
         assert any(is_spared(size, readings) for _ in range(9)), size
     paths = make("kept", b"first")
@@ -116,7 +116,7 @@ def kept():
 
 
 def copied():
-    """What the kernel copies by itself is what was written last."""
+    """In-kernel copies return the latest data."""
     paths = make("copied", b"----")
     writer, (out, into) = os.open(paths[0], os.O_WRONLY), os.pipe()
     copy = os.open(f"{HOSTS[1]}/copy", os.O_RDWR | os.O_CREAT)
@@ -134,7 +134,7 @@ def copied():
 
 
 def by_aio(fd, writes, room, at):
-    """Reads or writes by native AIO; how many bytes."""
+    """Reads or writes by native AIO; returns the number of bytes."""
     numbers = (206, 207, 209, 208) if platform.machine() == "x86_64" else (0, 1, 2, 4)
     setup, destroy, submit, events = numbers
     call, long = ctypes.CDLL(None).syscall, ctypes.c_long
@@ -187,7 +187,7 @@ def grown():
 
 
 def forbidden():
-    """Rights that another host has taken are gone, also of an open file that has grown."""
+    """Permissions that another host has revoked are enforced, also after the file has grown."""
     paths = make("forbidden", b"-")
     writer, reader = os.open(paths[0], os.O_WRONLY), os.open(paths[1], os.O_RDONLY)
     os.chdir(HOSTS[1])
@@ -204,7 +204,7 @@ def forbidden():
 
 
 def appended():
-    """The parts of an append by native AIO stay in order, also if pages have to go first."""
+    """The parts of an AIO append stay in order, even if pages must be invalidated first."""
     for _ in rounds():
         paths, data = make("appended", b"-"), random.randbytes(6 << 20)
         fd = os.open(paths[1], os.O_RDWR | os.O_APPEND | os.O_DIRECT)
@@ -216,7 +216,7 @@ def appended():
 
 
 def streamed():
-    """Who reads along a file finds what either host has just changed ahead of him."""
+    """A sequential reader sees what either host has just changed ahead of it."""
     data = bytearray(random.randbytes(256 * PAGE))
     files = [os.open(path, os.O_RDWR) for path in make("streamed", data)]
     for _ in rounds():
@@ -234,7 +234,7 @@ def streamed():
 
 
 def mapped():
-    """Mappings and calls see each other's changes, and nobody syncs."""
+    """Mappings and system calls see each other's changes without a sync."""
     files = [os.open(path, os.O_RDWR) for path in make("mapped", b"-" * PAGE)]
     one, other = [mmap.mmap(fd, PAGE) for fd in files]
     assert other[:3] == b"---"
@@ -246,7 +246,7 @@ def mapped():
 
 
 def mixed():
-    """Any way to read shows what any way to write has left, on either host."""
+    """Every read method sees the data of every write method, on either host."""
     most, paths = 40 * PAGE, make("mixed", bytes(40 * PAGE))
     ways = [os.O_RDONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND]
     hosts = [[os.open(path, way) for way in ways] for path in paths]
@@ -279,7 +279,7 @@ def mixed():
 
 
 def counted(beside=lambda fd: None):
-    """Each counts in bytes of its own in the same pages, by stores or by calls: none is lost."""
+    """Each process increments its own bytes in shared pages, by stores or calls; none is lost."""
     pages = 1000
     paths = make("counted", bytes(pages * PAGE))
 
@@ -303,17 +303,17 @@ def counted(beside=lambda fd: None):
 
 
 def resized():
-    """The same beside truncations, during which the kernel writes no page."""
+    """The same during truncations, which suspend the kernel's writeback."""
     counted(lambda fd: os.ftruncate(fd, os.fstat(fd).st_size))
 
 
 def flushed():
-    """The same while pages are on their way back."""
+    """The same during writeback."""
     counted(lambda fd: os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED))
 
 
 def followed():
-    """Who follows a file sees all that has been appended, and nothing else."""
+    """A reader that follows a file sees all appended data, and nothing else."""
     paths = make("followed", b"x")
     readers = [os.open(path, os.O_RDONLY) for path in 2 * paths]
     appended = memoryview(mmap.mmap(-1, 16)).cast("Q")
@@ -336,7 +336,7 @@ def followed():
 
 
 def reread(name, change, *others):
-    """Who reads a file that another host changes so finds no byte that it never had."""
+    """While another host changes a file, a reader sees no byte that the file never held."""
     paths = make(name, b"x")
 
     def write():
@@ -350,14 +350,14 @@ def reread(name, change, *others):
             data = content(paths[1]) if reopens else os.pread(fd, 1 << 20, 0)
             assert 0 not in data, (len(data), data.index(0), data.count(0))
             if random.random() < 0.5:
-                # So pages are asked for at any time.
+                # This causes page reads at any time.
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     race((write,), (read, False), (read, False), (read, True), *others)
 
 
 def rewritten():
-    """It is emptied and filled again."""
+    """The file is emptied and filled again."""
 
     def change(path, data):
         with open(path, "wb") as file:
@@ -367,7 +367,7 @@ def rewritten():
 
 
 def trimmed():
-    """It is cut anywhere, and grows again."""
+    """The file is truncated at a random offset, and grows again."""
 
     def change(path, data):
         with open(path, "ab") as file:
@@ -380,7 +380,7 @@ def trimmed():
 
 
 def rotated():
-    """It is emptied, while the readers' host appends."""
+    """The file is emptied while the readers' host appends."""
 
     def append():
         with open(f"{HOSTS[1]}/rotated", "ab", 0) as file:
@@ -392,7 +392,7 @@ def rotated():
 
 
 def sought():
-    """A file ends behind all that another host has appended."""
+    """The file size includes all that another host has appended."""
     paths = make("sought", b"")
     appended = memoryview(mmap.mmap(-1, 8)).cast("Q")
 
@@ -411,7 +411,7 @@ def sought():
 
 
 def crowded():
-    """More pages are asked for than a mount has slots, while what was stored must be written."""
+    """More page reads than a mount has slots, while dirty pages need writeback."""
     paths = make("crowded", bytes(1500 * PAGE))
 
     def crowd(host):

@@ -1,14 +1,13 @@
 #!/bin/sh
-# What a server's processor does for a transaction, and for a message about a lock.
+# The server's CPU time per transaction and per lock message.
 #
 #   cargo xtask bench server
 #
-# FILES   files that one mount makes durable one by one; 500, if nothing is said
-# ROUNDS  times that a directory goes from one mount to the other and back; 200, if nothing is said
+# FILES   files that one mount makes durable one by one (default: 500)
+# ROUNDS  round trips of a directory's lock between two mounts (default: 200)
 #
-# What is counted is the processor's time of the server's process and those it has started: of a
-# guest, that is QEMU's, so what QEMU emulates is in it. A guest that halts takes none. What the
-# server takes when nobody asks for anything is told, and taken off.
+# The CPU time is that of the server's process and its children. For a guest that is QEMU's time,
+# which includes emulation; a halted guest uses none. The idle CPU use is printed and subtracted.
 
 set -eu
 

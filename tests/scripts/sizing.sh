@@ -1,7 +1,7 @@
 #!/bin/sh
-# What files take of a volume and of a mount's memory: makes FILES files (100000) in directories of
-# a thousand, empty ones and then as many of 4 KiB, and prints what the volume has less of for each,
-# and the mount's memory. For a cluster:
+# The space and the mount memory that files use. Creates FILES (default: 100000) empty files and as
+# many of 4 KiB, a thousand per directory, and prints the space per file and the mount's memory. To
+# run it on a cluster:
 #
 #     cargo xtask hosted --run 'sh tests/scripts/sizing.sh'
 set -eu
@@ -9,7 +9,7 @@ set -eu
 files=${FILES:-100000}
 pid=${PID:-$(pgrep --full --oldest "outrider mount .* $MNT\$")}
 
-# Waits until nothing is merged or given back any more; prints the bytes that are free.
+# Waits until compaction and the return of loans have ended; prints the free bytes.
 free() {
     before=
     while now=$("$OUTRIDER" df --json "$MNT" | sed -n 's/.*"bytes_free": *\([0-9]*\).*/\1/p') &&

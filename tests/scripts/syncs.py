@@ -1,4 +1,4 @@
-"""What small synced files ask of the device, with a journal and without; what a replay takes.
+"""The device I/O of small synced files, with and without a journal, and the time of a replay.
 
     OUTRIDER=PROGRAM python3 -B tests/scripts/syncs.py
 
@@ -23,7 +23,7 @@ SECTORS_WRITTEN, FLUSHES = 6, 15
 
 
 def sync_files(at: Path, numbers: Iterable[int]) -> None:
-    """Makes files of one block in a directory, each durable before the next."""
+    """Creates one-block files in a directory, each durable before the next."""
     at.mkdir(exist_ok=True)
     for number in numbers:
         file = os.open(f"{at}/{number}", os.O_CREAT | os.O_WRONLY)
@@ -53,7 +53,7 @@ def costs(cluster: Cluster, options: str) -> None:
         with ProcessPoolExecutor(writers) as pool:
             list(pool.map(sync_files, dirs, itertools.repeat(range(FILES // writers))))
         rate = FILES / (time.monotonic() - began)
-        # The last transaction, and merging, belong to it.
+        # Include the last transaction and compaction.
         time.sleep(2)
         blocks, flushes, sent = (now - then for now, then in zip(counted(cluster), before))
         print(f"{options}, {writers} at a time: {rate:.0f} files a second; for each "
@@ -62,7 +62,7 @@ def costs(cluster: Cluster, options: str) -> None:
 
 
 def replay(cluster: Cluster) -> None:
-    """A mount fills its journal while it reaches no server, and dies."""
+    """A mount fills its journal while partitioned from the server, then dies."""
     mount, server = cluster.mounts[0], cluster.servers[0]
 
     def fill() -> None:

@@ -1,17 +1,17 @@
 #!/bin/sh
-# Copies a tree of files into one mount of a cluster, and sees it through another.
+# Copies a tree of files into one mount of a cluster, and verifies it through another.
 #
 #   cargo xtask hosted --mounts 2 --volume FILE --run 'sh tests/scripts/tree.sh'
 #   cargo xtask qemu   --mounts 2 --volume FILE --run 'sh tests/scripts/tree.sh'
 #
-# Run it a second time with the same volume: it finds and compares what the first run has left,
-# after servers and mounts were stopped and started, then removes it and begins anew.
+# A second run on the same volume verifies what the first run left, across a restart of servers and
+# mounts, then removes it and starts again.
 #
-# SRC    what is copied; ~/.cargo/registry/src, if nothing is said
-# FILES  at most so many files of it, the first in order; all, if nothing is said
+# SRC    the source tree (default: ~/.cargo/registry/src)
+# FILES  copy only this many files, in sorted order (default: all)
 # KILL   a process id: killed with signal 9 when a third of the files are copied
 #
-# Ends with 0 if all was as it should be, and says first what was not.
+# Exits with 0 on success. Otherwise it prints the failure first.
 
 set -eu
 
@@ -28,7 +28,7 @@ fail() {
     exit 1
 }
 
-# Says how long the last step took, and of what.
+# Prints the name and the duration of the last step.
 mark=$(date +%s%N)
 step() {
     now=$(date +%s%N)
@@ -36,7 +36,7 @@ step() {
     mark=$now
 }
 
-# What is to be there: the source itself, or links to the files chosen of it.
+# The expected tree: the source itself, or links to the selected files.
 if [ -n "$FILES" ]; then
     (cd "$SRC" && find . -type f | LC_ALL=C sort | head -n "$FILES") >"$work/list"
     mkdir "$work/source"
@@ -59,7 +59,7 @@ same() {
     [ "$found" -eq "$count" ] || fail "$1 has $found files instead of $count"
 }
 
-# What a run before this one has left: a whole copy, and one that was changed.
+# The result of a previous run: a complete copy, and a modified one.
 if [ -d "$MNT1/tree/whole" ]; then
     same "$MNT1/tree/whole"
     [ ! -e "$MNT1/tree/part/copied" ] || fail "what was renamed is back"

@@ -1,6 +1,6 @@
-"""Fills a mounted volume with one of everything that the format knows: `fill.py DIR`, as root.
+"""Fills a mounted volume with one of every kind of item: `fill.py DIR`, as root.
 
-What a file holds follows from its name, so that a reader can tell whether it is whole.
+A file's contents follow from its name, so that a reader can verify them.
 """
 
 import os
@@ -51,7 +51,7 @@ write("umlaut \u00e4 and\ttab", 1)
 os.mkdir("many")
 for number in range(600):
     write(f"many/{number}", number % 7 * 10)
-# Names and blocks that have come and gone.
+# Names and blocks that are created and deleted again.
 write("gone", 500_000)
 os.unlink("gone")
 for number in range(0, 600, 3):

@@ -1,4 +1,4 @@
-"""Prints all that stands below a directory, a line each: `list.py DIR`, as root."""
+"""Prints one line for each file below a directory: `list.py DIR`, as root."""
 
 import os
 import stat

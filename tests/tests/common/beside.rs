@@ -6,8 +6,8 @@ use outrider_tests::model::script::{Cast, Outcome, Script, Space, Subject, Value
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt;
 
-/// Of two reasons to refuse, the kernel gives that of permissions first in a directory of its own.
-/// A mount it asks for permission last, when it has found out itself what the names are.
+/// Whether both calls failed, for different valid reasons. In a local directory the kernel reports
+/// a permission error first; on a mount it checks permissions after it has resolved the names.
 fn tells_other_reason(expected: &Outcome, given: &Outcome) -> bool {
     use OpError::{
         AccessDenied, Exists, IsDirectory, NotDirectory, NotEmpty, NotFound, NotPermitted,

@@ -1,5 +1,5 @@
-//! Tests of the program as people run it, on this machine's kernel: processes, sockets, mounts.
-//! They wait more than they compute.
+//! Tests of the real program on this machine's kernel, with processes, sockets and mounts. They
+//! spend most of their time waiting.
 
 #[path = "../common/beside.rs"]
 mod beside;

@@ -1,7 +1,7 @@
-//! Kernel mounts over the file-system operations of the core and a device of blocks: everything a
-//! hosted mount consists of, but for the network, the server and what they keep on the device.
+//! Kernel mounts over the core's file system operations and a block device: a complete hosted mount
+//! except for the network, the server and the on-disk metadata.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
@@ -40,29 +40,29 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Bytes of the device, of which the first part is full of what must never be seen.
+/// The device's size. Its start is filled with a pattern that must never be read back.
 const DEVICE_BYTES: u64 = 1 << 34;
 const SOILED_BYTES: usize = 64 << 20;
-/// What happens in the world between two looks at what came of it.
+/// The simulation steps between two polls for answers.
 const STEPS: u32 = 300;
 
-/// A request in the world.
+/// A request in progress.
 struct Active {
     id: RequestId,
     lent: Option<Piece>,
 }
 
-/// Mounts that share a world, each as the core of a front-end.
+/// The clients of one simulated world, each acting as the core of a dispatcher.
 struct Cores {
     world: World<'static>,
     device: fs::File,
-    /// The mount that is called into.
+    /// The index of the calling mount.
     at: usize,
     active: BTreeMap<(usize, u64), Active>,
     said: Vec<VecDeque<(RequestId, Answer<Piece>)>>,
-    /// What is forgotten is always taken, and done when there is a slot.
+    /// FORGET requests, which are always accepted and run when a slot is free.
     forgotten: VecDeque<(usize, Request<Piece>)>,
-    /// No request is taken.
+    /// Every request is rejected for lack of a slot.
     full: bool,
     refused: u64,
     state: MountState,
@@ -74,7 +74,7 @@ impl Cores {
         let Ended { running, result, deleted } = ended;
         assert!(!deleted);
         let lent = lent.map(|piece| {
-            let (bytes, len) = running.lent.expect("it was lent some");
+            let (bytes, len) = running.lent.expect("the request has a buffer");
             piece[..len].copy_from_slice(&bytes[..len]);
             Lent { buf: piece, len }
         });
@@ -83,8 +83,8 @@ impl Cores {
 
     fn turn(&mut self) {
         while let Some((mount, Request { caller, now, op, lent: _ })) = self.forgotten.pop_front() {
-            let who = (caller.clone(), Vec::new());
-            if self.world.begin(mount, who, now, op.clone(), None, Vec::new()).is_none() {
+            let credentials = (caller.clone(), Vec::new());
+            if self.world.begin(mount, credentials, now, op.clone(), None, Vec::new()).is_none() {
                 self.forgotten.push_front((mount, Request { caller, now, op, lent: None }));
                 break;
             }
@@ -123,7 +123,7 @@ impl Cores {
     }
 }
 
-/// Writes zeros as a mount does: a block at a time.
+/// Zeroes a range as a mount does, by rewriting its block.
 fn zero(device: &fs::File, stretch: &Stretch) {
     let Place::Blocks(block) = stretch.place else { panic!("nothing to zero") };
     let (from, at) = (stretch.at as usize % BLOCK_BYTES, block.0 * BLOCK_BYTES as u64);
@@ -149,14 +149,14 @@ impl Core for Cores {
             self.refused += 1;
             return Err(Request { caller, now, op, lent });
         }
-        // These cores recall nothing.
+        // These cores invalidate nothing.
         let op = match op {
             Op::ReadPages { ino, handle, at, len, .. } => Op::Read { ino, handle, at, len },
             op => op,
         };
         let copy = lent.as_ref().map(|lent| (lent.buf.to_vec(), lent.len));
-        let who: (Caller, Vec<u32>) = (caller.clone(), Vec::new());
-        let begun = self.world.begin(self.at, who, now, op.clone(), copy, Vec::new());
+        let credentials: (Caller, Vec<u32>) = (caller.clone(), Vec::new());
+        let begun = self.world.begin(self.at, credentials, now, op.clone(), copy, Vec::new());
         let Some(task) = begun else {
             self.refused += 1;
             return Err(Request { caller, now, op, lent });
@@ -275,7 +275,7 @@ struct Rig {
     _dir: tempfile::TempDir,
 }
 
-/// Counts a test that can't be made here.
+/// Prints the skip note, which the test runner counts.
 fn skipped(needs: &str) {
     println!("skipped: needs {needs}");
 }
@@ -337,7 +337,7 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     Some(rig)
 }
 
-/// Turns the world while there is something to do.
+/// Steps the world until the test ends.
 fn drive(
     front_ends: &[Arc<FrontEnd<OneCore>>],
     shared: &(Mutex<Cores>, Condvar),
@@ -348,7 +348,7 @@ fn drive(
         cores.turn();
         let said: Vec<_> = cores.said.iter_mut().map(std::mem::take).collect();
         if said.iter().all(VecDeque::is_empty) {
-            // A mount that waits for another's lock goes on when the other's idle time is over.
+            // A mount that waits for another's lock continues after the holder's idle timeout.
             let pause = if cores.world.is_parked() { 20 } else { 1 };
             drop(shared.1.wait_timeout(cores, Duration::from_millis(pause)).unwrap());
             continue;
@@ -394,13 +394,13 @@ fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
 }
 
 #[test]
-fn a_mount_does_what_a_directory_does_for_user_0() {
+fn mount_matches_ext4_for_root() {
     let succeeded: usize = (0..4).map(|seed| compare(seed, Cast::Root, Space::Holes, 400)).sum();
     println!("{succeeded} calls succeeded");
 }
 
 #[test]
-fn a_mount_does_what_a_directory_does_for_everyone() {
+fn mount_matches_ext4_for_all_users() {
     let seeds = 100..104;
     let succeeded: usize =
         seeds.map(|seed| compare(seed, Cast::Everyone, Space::Reserved, 400)).sum();
@@ -426,13 +426,13 @@ fn large_and_sparse_files_hold_what_was_written() {
     }
     file.read_exact_at(&mut bytes, 50 << 20).unwrap();
     assert!(bytes.iter().all(|byte| *byte == 0));
-    // Unaligned, across requests and the ends of what is there.
+    // An unaligned write that spans several requests and existing extents.
     file.write_all_at(&pattern(12345, 3_000_000), 12345).unwrap();
     let mut bytes = vec![0; 3_000_002];
     file.read_exact_at(&mut bytes, 12344).unwrap();
     assert!(bytes[1..3_000_001] == pattern(12345, 3_000_000));
     assert_eq!(file.metadata().unwrap().len(), 101 << 20);
-    // The tail of a block that was never written, and what lies behind an end that moved.
+    // The unwritten tail of a block, and the bytes past a truncation point, read as zeros.
     let small = fs::File::create_new(rig.path("small")).unwrap();
     small.write_all_at(b"x", 5000).unwrap();
     small.set_len(4500).unwrap();
@@ -442,7 +442,7 @@ fn large_and_sparse_files_hold_what_was_written() {
 }
 
 #[test]
-fn who_writes_to_a_file_at_the_same_time_spoils_nothing_of_others() {
+fn concurrent_writes_to_shared_blocks_lose_nothing() {
     const PIECE: u64 = 1000;
     const THREADS: u64 = 8;
     const ROUNDS: u64 = 60;
@@ -453,7 +453,7 @@ fn who_writes_to_a_file_at_the_same_time_spoils_nothing_of_others() {
     thread::scope(|scope| {
         for thread in 0..THREADS {
             let file = &file;
-            // Neighbours share blocks. All is written a second time, where data are then.
+            // Adjacent pieces share blocks. The second pass overwrites existing data.
             scope.spawn(move || {
                 for round in (0..ROUNDS).chain(0..ROUNDS) {
                     let at = (round * THREADS + thread) * PIECE;
@@ -469,7 +469,7 @@ fn who_writes_to_a_file_at_the_same_time_spoils_nothing_of_others() {
             }
         });
     });
-    let whole = (end + ROUNDS * PIECE) as usize;
+    let credentialsle = (end + ROUNDS * PIECE) as usize;
     assert!(fs::read(rig.path("shared")).unwrap() == pattern(0, whole));
 }
 
@@ -499,7 +499,7 @@ fn many_threads_work_at_once_and_wait_for_a_slot() {
             thread::sleep(Duration::from_millis(1));
         }
         rig.cores(|cores| cores.full = false);
-        // The next request takes along those that wait.
+        // The next request also admits the queued ones.
         rustix::fs::statvfs(&rig.ats[0]).unwrap();
     });
     assert_eq!(fs::read_dir(&rig.ats[0]).unwrap().count(), 0);
@@ -517,7 +517,7 @@ fn counters(rig: &Rig) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn large_directories_lists_and_attributes_come_whole() {
+fn large_directories_and_attributes_are_complete() {
     let Some(rig) = rig(1, 3) else { return };
     let volume = || rustix::fs::statvfs(&rig.ats[0]).unwrap().f_fsid;
     let empty = volume();
@@ -550,7 +550,7 @@ fn large_directories_lists_and_attributes_come_whole() {
 }
 
 #[test]
-fn the_mount_tells_its_process_and_user_0_its_counters() {
+fn status_xattrs_report_pid_counters_and_locks() {
     let Some(rig) = rig(1, 4) else { return };
     let mut bytes = [0; 16];
     let len = rustix::fs::getxattr(&rig.ats[0], PID_XATTR, &mut bytes).unwrap();
@@ -583,8 +583,7 @@ fn the_mount_tells_its_process_and_user_0_its_counters() {
     assert_eq!(none, Err(Errno::OPNOTSUPP));
 }
 
-/// Starts a process that asks for something, and waits until the mount has refused its request a
-/// slot.
+/// Starts a process that makes a request, and waits until the core has denied that request a slot.
 fn start_waiting(rig: &Rig) -> std::process::Child {
     let before = rig.cores(|cores| {
         cores.full = true;
@@ -600,7 +599,7 @@ fn start_waiting(rig: &Rig) -> std::process::Child {
 }
 
 #[test]
-fn a_signal_ends_who_waits_for_a_slot() {
+fn request_waiting_for_a_slot_is_killable() {
     let Some(rig) = rig(1, 5) else { return };
     let mut child = start_waiting(&rig);
     child.kill().unwrap();
@@ -610,7 +609,7 @@ fn a_signal_ends_who_waits_for_a_slot() {
 }
 
 #[test]
-fn a_transfer_that_waits_for_the_lease_ends_when_it_is_given_up() {
+fn transfer_waiting_for_the_lease_can_be_aborted() {
     let Some(rig) = rig(1, 5) else { return };
     let (front_end, content) = (&rig.front_ends[0], vec![7; 1 << 20]);
     fs::write(rig.path("f"), &content).unwrap();
@@ -639,7 +638,7 @@ fn a_transfer_that_waits_for_the_lease_ends_when_it_is_given_up() {
     assert!(fs::read(rig.path("f")).unwrap() == content);
 }
 
-/// Why nothing is told of a path. Who is interrupted asks again.
+/// The errno of a stat that must fail. Retries on EINTR.
 fn failure(path: &Path) -> Errno {
     loop {
         let error = fs::metadata(path).unwrap_err();
@@ -651,7 +650,7 @@ fn failure(path: &Path) -> Errno {
 }
 
 #[test]
-fn requests_fail_instead_of_waiting_when_told_to() {
+fn fail_requests_ends_waiting_and_new_requests() {
     let Some(rig) = rig(1, 6) else { return };
     fs::write(rig.path("f"), b"x").unwrap();
     let mut child = start_waiting(&rig);
@@ -661,7 +660,7 @@ fn requests_fail_instead_of_waiting_when_told_to() {
     rig.cores(|cores| cores.full = false);
     rig.front_ends[0].fail_requests(false);
     assert_eq!(fs::read(rig.path("f")).unwrap(), b"x");
-    // A core that has ended takes nothing, and nobody waits for it.
+    // A core that has left accepts no request, and no request waits for it.
     rig.cores(|cores| cores.state = MountState::Left);
     assert_eq!(failure(&rig.path("f")), Errno::IO);
 }

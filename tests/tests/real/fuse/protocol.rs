@@ -1,6 +1,6 @@
-//! The FUSE front-end of `outrider-hosted`, with the model behind it: real mounts, real processes.
+//! The FUSE protocol layer of `outrider-hosted`, serving the POSIX model to real processes.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
@@ -33,7 +33,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// The model, answering a kernel. What looks up a name that starts with "parked" is put aside.
+/// The model as a FUSE file system. Lookups of names that start with "parked" get no reply until
+/// the test sends one.
 struct Served {
     model: Mutex<Model>,
     replies: Replies,
@@ -45,7 +46,7 @@ struct Served {
     is_aborted: AtomicBool,
 }
 
-/// What happened to parked requests.
+/// An event about a parked request.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
     Parked(RequestId),
@@ -94,7 +95,7 @@ impl Filesystem for Served {
         match &request.op {
             Op::Lookup { name, .. } if name.bytes().starts_with(b"parked") => {
                 self.parked.lock().unwrap().push((id, request));
-                // A test that doesn't listen any more has failed, and says why itself.
+                // If the receiver is gone, the test has already failed with its own message.
                 let _ = self.news.lock().unwrap().send(News::Parked(id));
             }
             Op::Lookup { name, .. } if name.bytes() == b"panics" => {
@@ -137,7 +138,7 @@ impl Drop for Rig {
     }
 }
 
-/// Counts a test that can't be made here.
+/// Prints the skip note, which the test runner counts.
 fn skipped(needs: &str) {
     println!("skipped: needs {needs}");
 }
@@ -195,7 +196,7 @@ impl Rig {
         Host::new(self.at.clone())
     }
 
-    /// Executes an operation behind the kernel's back, as another mount would.
+    /// Executes an operation without the kernel's knowledge, as another mount would.
     fn elsewhere(&self, op: &Op, data: &[u8]) -> Reply {
         let now = Time { sec: 2, nsec: 0 };
         let asked = Asked { user: &User::ROOT, now, op, data, room: None };
@@ -213,13 +214,13 @@ fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
 }
 
 #[test]
-fn a_mount_does_what_a_directory_does_for_user_0() {
+fn mount_matches_ext4_for_root() {
     let succeeded: usize = (0..10).map(|seed| compare(seed, Cast::Root, Space::Holes, 600)).sum();
     println!("{succeeded} calls succeeded");
 }
 
 #[test]
-fn a_mount_does_what_a_directory_does_for_everyone() {
+fn mount_matches_ext4_for_all_users() {
     let seeds = 100..114;
     let succeeded: usize =
         seeds.map(|seed| compare(seed, Cast::Everyone, Space::Reserved, 600)).sum();
@@ -234,7 +235,7 @@ const FOR_READING: OpenArg =
     OpenArg { read: true, write: false, create: None, truncate: false, append: false };
 
 #[test]
-fn what_is_new_belongs_to_the_caller_or_the_directorys_group() {
+fn new_files_get_callers_or_directorys_group() {
     let Some(rig) = rig() else { return };
     let mut host = rig.host();
     let user = User { uid: 1234, gid: 1000, groups: vec![2000] };
@@ -255,7 +256,7 @@ fn what_is_new_belongs_to_the_caller_or_the_directorys_group() {
     let meta = fs::metadata(rig.path("d/shared")).unwrap();
     assert_eq!((meta.uid(), meta.gid(), meta.mode() & 0o7777), (1234, 2000, 0o640));
 
-    // A group that isn't the caller's own decides.
+    // A supplementary group grants access.
     let member = User { uid: 1236, gid: 3000, groups: vec![1000, 2000] };
     let open = Step::Open { slot: 1, path, how: FOR_READING };
     assert_eq!(host.run(&member, &open), Ok(Value::Unit));
@@ -263,7 +264,7 @@ fn what_is_new_belongs_to_the_caller_or_the_directorys_group() {
 }
 
 #[test]
-fn a_file_without_a_name_lives_until_it_is_closed() {
+fn unlinked_file_lives_until_closed() {
     let Some(rig) = rig() else { return };
     fs::write(rig.path("a"), b"old").unwrap();
     fs::write(rig.path("b"), b"new").unwrap();
@@ -289,7 +290,7 @@ fn a_file_without_a_name_lives_until_it_is_closed() {
 }
 
 #[test]
-fn what_is_appended_goes_to_the_end_wherever_that_is() {
+fn append_writes_at_the_current_end() {
     let Some(rig) = rig() else { return };
     let append = || fs::OpenOptions::new().append(true).create(true).open(rig.path("log")).unwrap();
     let (mut one, mut two) = (append(), append());
@@ -353,7 +354,7 @@ fn a_large_directory_is_listed_while_it_is_emptied() {
     let count = 10_000;
     fs::create_dir(rig.path("many")).unwrap();
     {
-        // Made behind the kernel, so that only the listing takes time.
+        // The files are created in the model directly, so that only the listing takes time.
         let dir = Ino(fs::metadata(rig.path("many")).unwrap().ino());
         for number in 0..count {
             let name = NameBuf::parse(format!("a name of some length {number}").as_bytes());
@@ -374,7 +375,7 @@ fn a_large_directory_is_listed_while_it_is_emptied() {
 }
 
 #[test]
-fn attributes_symlinks_and_the_volume_are_told() {
+fn xattrs_symlinks_and_statfs_work() {
     let Some(rig) = rig() else { return };
     fs::write(rig.path("f"), b"").unwrap();
     let value = vec![0x5a; 65535];
@@ -390,7 +391,7 @@ fn attributes_symlinks_and_the_volume_are_told() {
     let acl = rustix::fs::getxattr(rig.path("f"), "system.posix_acl_access", &mut got);
     assert_eq!(acl, Err(Errno::OPNOTSUPP));
 
-    // Before Linux 6.6 the kernel doesn't ask.
+    // The kernel requests the birth time only from Linux 6.6 on.
     if rig.mount.maps_shared() {
         let told = fs::metadata(rig.path("f")).unwrap();
         assert!(told.created().unwrap() <= told.modified().unwrap());
@@ -412,13 +413,13 @@ fn attributes_symlinks_and_the_volume_are_told() {
 }
 
 #[test]
-fn the_kernel_asks_nothing_whose_answer_is_known() {
+fn kernel_sends_no_redundant_flush_or_readlink() {
     let Some(rig) = rig() else { return };
     let flushes = || rig.served.flushes.load(Ordering::SeqCst);
     fs::write(rig.path("f"), b"data").unwrap();
-    assert_eq!(flushes(), 1, "who has written is told what became of it");
+    assert_eq!(flushes(), 1, "closing a writable file sends FLUSH");
     assert_eq!(fs::read(rig.path("f")).unwrap(), b"data");
-    assert_eq!(flushes(), 1, "who has only read isn't");
+    assert_eq!(flushes(), 1, "closing a read-only file sends no FLUSH");
 
     std::os::unix::fs::symlink("f", rig.path("s")).unwrap();
     for _ in 0..3 {
@@ -455,7 +456,7 @@ fn many_threads_work_at_once() {
         }
     });
     assert_eq!(fs::read_dir(&rig.at).unwrap().count(), 0);
-    // The kernel tells of a last close after that has returned.
+    // The kernel sends RELEASE after close(2) has returned.
     until("all is answered", || (rig.mount.replies().count_in_flight() == 0).then_some(()));
 }
 
@@ -493,22 +494,22 @@ fn a_parked_request_is_answered_later_by_another_thread() {
         let request = rig.served.take_parked(id);
         rig.served.answer(id, &request);
         assert_eq!(waiter.join().unwrap().unwrap_err().kind(), std::io::ErrorKind::NotFound);
-        // Nobody waits for a second answer.
+        // The kernel rejects a second reply.
         let again = rig.mount.replies().reply(id, Err(OpError::Io), &[]);
         assert_eq!(again, Delivery::Gone);
     });
 }
 
-/// Linux would take an error for the end of the name, and unmount what is mounted there.
+/// Linux would treat a lookup error as the end of the dentry, and unmount any mount on it.
 #[test]
-fn no_name_is_looked_for_by_who_may_not() {
+fn no_lookup_is_sent_without_search_permission() {
     let Some(rig) = rig() else { return };
     fs::create_dir(rig.path("private")).unwrap();
     fs::set_permissions(rig.path("private"), fs::Permissions::from_mode(0o700)).unwrap();
     let mut stat = Command::new("stat");
     let refused = stat.arg(rig.path("private/parked")).uid(1234).gid(1234).output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("Permission denied"), "{refused:?}");
-    assert!(rig.news.try_recv().is_err(), "it was looked for");
+    assert!(rig.news.try_recv().is_err(), "a lookup was sent");
 }
 
 #[test]
@@ -531,7 +532,7 @@ fn a_signal_ends_a_process_that_waits() {
         assert_eq!(answered, Delivery::Done);
         assert!(!child.wait().unwrap().success());
     }
-    // Interrupts go on working, and so does everything else.
+    // The mount still works.
     fs::write(rig.path("other"), b"").unwrap();
 }
 
@@ -553,7 +554,7 @@ fn a_busy_mount_is_unmounted_only_lazily() {
 }
 
 #[test]
-fn an_idle_mount_is_unmounted_by_anybody() {
+fn idle_mount_can_be_unmounted_externally() {
     let Some(rig) = rig() else { return };
     fs::write(rig.path("f"), b"").unwrap();
     assert!(Command::new("umount").arg(&rig.at).status().unwrap().success());
@@ -562,7 +563,7 @@ fn an_idle_mount_is_unmounted_by_anybody() {
 }
 
 #[test]
-fn aborting_frees_who_waits() {
+fn abort_wakes_blocked_callers() {
     let Some(rig) = rig() else { return };
     let at = rig.path("parked");
     thread::scope(|scope| {
@@ -591,7 +592,7 @@ fn panic_in_a_reader_thread_does_not_hang_unmount() {
 }
 
 #[test]
-fn notifications_say_what_they_found() {
+fn notifications_report_whether_the_target_was_cached() {
     let Some(rig) = rig() else { return };
     fs::write(rig.path("f"), b"").unwrap();
     let keep = fs::File::open(rig.path("f")).unwrap();
@@ -627,7 +628,7 @@ fn devices_and_set_user_id_work_unless_refused() {
         rustix::fs::mknodat(CWD, rig.path("null"), kind, Mode::from_raw_mode(0o666), null).unwrap();
         assert_eq!(fs::read(rig.path("null")).is_ok(), allowed);
         fs::copy("/usr/bin/id", rig.path("id")).unwrap();
-        // To be executed, it need not be readable.
+        // Execution needs no read permission.
         fs::set_permissions(rig.path("id"), fs::Permissions::from_mode(0o4711)).unwrap();
         let id = Command::new(rig.path("id")).args(["-u"]).uid(1234).gid(1234).output().unwrap();
         let effective = String::from_utf8_lossy(&id.stdout).trim().to_owned();
@@ -642,25 +643,25 @@ fn writing_clears_set_user_id_for_users() {
     let mut host = rig.host();
     let user = User { uid: 1234, gid: 1234, groups: vec![] };
     let how = OpenArg { read: true, write: true, create: None, truncate: false, append: false };
-    for (name, who, left) in [("a", &user, 0o777), ("b", &User::ROOT, 0o6777)] {
+    for (name, caller, left) in [("a", &user, 0o777), ("b", &User::ROOT, 0o6777)] {
         fs::write(rig.path(name), b"x").unwrap();
         fs::set_permissions(rig.path(name), fs::Permissions::from_mode(0o6777)).unwrap();
-        host.run(who, &Step::Open { slot: 0, path: vec![name], how }).unwrap();
-        host.run(who, &Step::Write { slot: 0, at: 0, len: 1, byte: b'y' }).unwrap();
+        host.run(caller, &Step::Open { slot: 0, path: vec![name], how }).unwrap();
+        host.run(caller, &Step::Write { slot: 0, at: 0, len: 1, byte: b'y' }).unwrap();
         assert_eq!(mode(name), left);
         fs::set_permissions(rig.path(name), fs::Permissions::from_mode(0o6777)).unwrap();
-        host.run(who, &Step::Ftruncate { slot: 0, size: 0 }).unwrap();
+        host.run(caller, &Step::Ftruncate { slot: 0, size: 0 }).unwrap();
         assert_eq!(mode(name), left);
         fs::set_permissions(rig.path(name), fs::Permissions::from_mode(0o6777)).unwrap();
         let cut = OpenArg { truncate: true, ..how };
-        host.run(who, &Step::Open { slot: 0, path: vec![name], how: cut }).unwrap();
+        host.run(caller, &Step::Open { slot: 0, path: vec![name], how: cut }).unwrap();
         assert_eq!(mode(name), left);
     }
 }
 
-/// A kernel that leaves this to the mount asks it for the rest, in the caller's name.
+/// A kernel that leaves this to the mount sends it the request with the caller's credentials.
 #[test]
-fn changing_a_program_takes_its_capabilities() {
+fn modifying_a_file_clears_its_capabilities() {
     let Some(rig) = rig() else { return };
     let capability = "security.capability";
     let mut host = rig.host();
@@ -690,12 +691,12 @@ fn changing_a_program_takes_its_capabilities() {
     }
 }
 
-/// What the child process of the next tests runs, and what tells it how.
+/// The test that the following tests run as a child process, and its environment variables.
 const CHILD: &str = "fuse::protocol::child_that_mounts";
 const CHILD_AT: &str = "OUTRIDER_TEST_MOUNT_AT";
 const CHILD_MAY_MOUNT: &str = "OUTRIDER_TEST_MAY_MOUNT";
 
-/// Does nothing unless a test below started it: then it mounts, and unmounts when it is told to.
+/// Does nothing unless a test below started it. Then it mounts, and unmounts when it reads a byte.
 #[test]
 fn child_that_mounts() {
     let Some(at) = std::env::var_os(CHILD_AT) else { return };
@@ -713,7 +714,7 @@ fn child_that_mounts() {
     mount.wait();
 }
 
-/// A process that mounts. Dropping it kills it, and takes away what it mounted.
+/// A child process with a mount. Dropping it kills the process and unmounts.
 struct Child {
     process: std::process::Child,
     at: PathBuf,
@@ -750,7 +751,7 @@ impl Drop for Child {
 }
 
 #[test]
-fn a_mount_whose_process_was_killed_can_be_taken_away() {
+fn dead_mount_can_be_unmounted() {
     let Some(rig) = rig() else { return };
     let at = rig.dir.path().join("left");
     let mut child = Child::start(&at, true);
@@ -768,7 +769,7 @@ fn a_mount_whose_process_was_killed_can_be_taken_away() {
 }
 
 #[test]
-fn who_may_not_mount_does_so_through_the_helper() {
+fn unprivileged_mount_uses_fusermount() {
     let Some(rig) = rig() else { return };
     if Command::new("fusermount3").arg("-V").stdout(Stdio::null()).status().is_err() {
         return skipped("fusermount3");

@@ -1,7 +1,6 @@
-//! Who may do what, by access control lists and in user namespaces: the same as on this host's own
-//! file systems, on every host.
+//! ACLs and user namespaces: permissions match those of a local file system, on every host.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{is_linux_at_least, program};
@@ -13,21 +12,21 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// The list of who may use a file.
+/// The name of the access ACL's attribute.
 pub(crate) const ACCESS: &str = "system.posix_acl_access";
 
-/// The owner and user 1234 may do this; the owning group, and others, nothing.
+/// An ACL that grants `may` to the owner and user 1234, and nothing to the owning group and others.
 pub(crate) fn shared_with_1234(may: u16) -> Vec<u8> {
-    let entry = |who: u16, may: u16, id: u32| {
-        [&who.to_le_bytes()[..], &may.to_le_bytes(), &id.to_le_bytes()].concat()
+    let entry = |tag: u16, may: u16, id: u32| {
+        [&tag.to_le_bytes()[..], &may.to_le_bytes(), &id.to_le_bytes()].concat()
     };
-    let nobody = u32::MAX;
+    let no_id = u32::MAX;
     let entries = [
-        entry(0x01, may, nobody),
+        entry(0x01, may, no_id),
         entry(0x02, may, 1234),
-        entry(0x04, 0, nobody),
-        entry(0x10, may, nobody),
-        entry(0x20, 0, nobody),
+        entry(0x04, 0, no_id),
+        entry(0x10, may, no_id),
+        entry(0x20, 0, no_id),
     ];
     [vec![2, 0, 0, 0], entries.concat()].concat()
 }
@@ -37,7 +36,7 @@ fn can_read(user: u32, file: &Path) -> bool {
     cat.arg(file).uid(user).gid(user).output().unwrap().status.success()
 }
 
-/// What a script says of its work at a place.
+/// Runs a script in a new directory, and returns its output lines.
 fn work(script: &str, at: &Path, numbers: &[u32]) -> Vec<String> {
     fs::create_dir(at).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script);
@@ -48,8 +47,8 @@ fn work(script: &str, at: &Path, numbers: &[u32]) -> Vec<String> {
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// Does the same in a mount and beside it.
-fn same_as_beside(options: &str, look: impl FnOnce(&Path, &Path)) {
+/// Calls `compare` with a local directory and a mount.
+fn same_as_beside(options: &str, compare: impl FnOnce(&Path, &Path)) {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount_with("at", options);
@@ -57,7 +56,7 @@ fn same_as_beside(options: &str, look: impl FnOnce(&Path, &Path)) {
     for above in [at.parent().unwrap(), &peer] {
         fs::set_permissions(above, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    look(&peer, &at);
+    compare(&peer, &at);
     mount.stop();
     server.stop();
     volume.check();
@@ -83,7 +82,7 @@ fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
         let (expected, found) = (mapped(peer), mapped(at));
         assert_eq!(found, expected);
         assert!(found.contains(&"dir 5 6 0o40700".to_owned()), "{found:?}");
-        // Who uses it without a map may do what he may at any mount.
+        // Without an ID map, permissions are those of any other mount.
         let plain = |at: &Path| work("acls.py", &at.join("plain"), &[0, 200]);
         assert_eq!(plain(at), plain(peer));
         let asked = Command::new(program()).arg("counters").arg(at).output().unwrap();
@@ -92,7 +91,7 @@ fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
 }
 
 #[test]
-fn lists_mean_what_they_mean_on_this_hosts_own_file_system() {
+fn acls_match_the_local_file_system() {
     same_as_beside("rw", |peer, at| {
         fs::write(peer.join("probe"), "").unwrap();
         let probed =
@@ -115,7 +114,7 @@ fn lists_mean_what_they_mean_on_this_hosts_own_file_system() {
 }
 
 #[test]
-fn a_list_that_one_host_sets_holds_on_the_other_at_once() {
+fn acl_applies_at_once_on_other_hosts() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -127,7 +126,7 @@ fn a_list_that_one_host_sets_holds_on_the_other_at_once() {
         setxattr(here.join("file"), ACCESS, &shared_with_1234(6), XattrFlags::empty()).unwrap();
         assert!(can_read(1234, &there.join("file")));
         assert!(!can_read(1235, &there.join("file")));
-        // The group's bits are the mask of all who are named.
+        // The group bits are the mask for all named entries.
         fs::set_permissions(here.join("file"), fs::Permissions::from_mode(0o600)).unwrap();
         assert!(!can_read(1234, &there.join("file")));
         fs::set_permissions(there.join("file"), fs::Permissions::from_mode(0o660)).unwrap();
@@ -140,7 +139,7 @@ fn a_list_that_one_host_sets_holds_on_the_other_at_once() {
 }
 
 #[test]
-fn a_chown_to_nobody_else_clears_set_id_if_the_owner_asks() {
+fn no_op_chown_by_the_owner_clears_set_id() {
     Volume::on_two_hosts(|here, there| {
         let file = File::create(here.join("file")).unwrap();
         chown(here.join("file"), Some(1234), Some(1234)).unwrap();

@@ -1,6 +1,6 @@
-//! What chattr(1) forbids on one host is forbidden on all.
+//! The immutable and append-only flags of chattr(1), which apply on all hosts.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::volume::Volume;
@@ -18,7 +18,7 @@ pub(crate) fn chattr(path: &Path, flags: IFlags) -> Result<(), Errno> {
     ioctl_setflags(File::open(path).unwrap(), flags)
 }
 
-/// Which of these were done. The others were not permitted.
+/// The names of the calls that succeeded. The others must have failed with EPERM.
 fn done<const N: usize>(tried: [(&'static str, io::Result<()>); N]) -> Vec<&'static str> {
     for (name, result) in &tried {
         let error = result.as_ref().err().map(Errno::from_io_error);
@@ -28,7 +28,7 @@ fn done<const N: usize>(tried: [(&'static str, io::Result<()>); N]) -> Vec<&'sta
 }
 
 #[test]
-fn a_protected_file_keeps_what_it_has_also_where_it_was_open_before() {
+fn file_flags_apply_to_already_open_files() {
     Volume::on_two_hosts(|here, there| {
         let (path, other) = (there.join("file"), there.join("other"));
         for (flags, allowed, holds) in [

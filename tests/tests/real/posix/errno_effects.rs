@@ -1,7 +1,7 @@
-//! What Linux concludes from an error of a mount, and that nothing is lost by it: what is mounted
-//! below, and what another host has written.
+//! Side effects that Linux derives from a mount's errors. They must not detach submounts or discard
+//! another host's writes.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, program, until};
@@ -17,7 +17,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-/// Something that is mounted in a volume's mount, until it is unmounted.
+/// A tmpfs mounted inside a volume's mount, unmounted on drop.
 struct Below(PathBuf);
 
 impl Below {
@@ -28,7 +28,7 @@ impl Below {
         Below(at)
     }
 
-    /// Whether it is still there. The table is asked, and not the path.
+    /// Whether it is in the mount table. This does not access the path.
     fn is_there(&self) -> bool {
         let table = fs::read_to_string("/proc/self/mounts").unwrap();
         table.lines().any(|line| line.split(' ').nth(1) == self.0.to_str())
@@ -43,7 +43,7 @@ impl Drop for Below {
 }
 
 #[test]
-fn a_user_who_is_refused_unmounts_nothing() {
+fn permission_error_detaches_no_submount() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount("at");
@@ -71,10 +71,10 @@ fn with_capability(capability: &str, command: &str, at: &Path) -> bool {
     silent.status().unwrap().success()
 }
 
-/// The kernel goes by the owner that it last saw, and knows what else a process may; the mount
-/// knows the owner.
+/// The kernel checks capabilities, against the owner that it has cached. The mount checks the
+/// current owner.
 #[test]
-fn a_file_is_changed_by_its_owner_and_by_who_has_the_capability() {
+fn changes_need_ownership_or_a_capability() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -90,7 +90,7 @@ fn a_file_is_changed_by_its_owner_and_by_who_has_the_capability() {
         assert!(!with_capability("+kill", command, &here), "{command}");
         assert!(with_capability(capability, command, &here), "{command}");
     }
-    // Opened by its owner, whom it is then taken from.
+    // The owner opens the file, and then loses ownership.
     chown(here.join("file"), Some(1234), None).unwrap();
     let mut owner = Command::new("perl");
     owner.uid(1234).gid(1234).arg("-e").arg(
@@ -108,21 +108,21 @@ fn a_file_is_changed_by_its_owner_and_by_who_has_the_capability() {
 }
 
 #[test]
-fn a_time_without_a_server_unmounts_nothing() {
+fn server_outage_detaches_no_submount() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount_with("at", "noserver=eio:1");
     let below = Below::mount(at.join("dir/below"));
     fs::write(below.0.join("file"), "it").unwrap();
     server.kill();
-    // One that waits when the time is over is interrupted. After that no name is even looked for.
+    // A request that is waiting at the timeout gets EINTR. After that, no lookup is sent.
     until("requests fail", || {
         let error = fs::metadata(below.0.join("file")).err()?.raw_os_error();
         assert!([Errno::IO, Errno::INTR].map(|errno| Some(errno.raw_os_error())).contains(&error));
         (error == Some(Errno::IO.raw_os_error())).then_some(())
     });
     assert!(below.is_there());
-    // What the mount tells of itself it tells all the same.
+    // The status attributes still work.
     let counters = Command::new(program()).arg("counters").arg(&at).output().unwrap();
     let counters = String::from_utf8(counters.stdout).unwrap();
     assert!(counters.contains("state.suspended"), "{counters}");
@@ -133,9 +133,9 @@ fn a_time_without_a_server_unmounts_nothing() {
     server.stop();
 }
 
-/// As with a directory that is removed in another mount namespace.
+/// The same happens when a directory is removed in another mount namespace.
 #[test]
-fn what_is_mounted_on_a_directory_goes_when_another_host_removes_that() {
+fn remote_rmdir_detaches_the_submount() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -148,8 +148,8 @@ fn what_is_mounted_on_a_directory_goes_when_another_host_removes_that() {
     server.stop();
 }
 
-/// Opens a file, and for each line writes once through Linux's native asynchronous interface, where
-/// the line says. A second number is a size that the file is then cut to.
+/// Opens a file and, for each input line, writes once by native AIO at the offset on that line. An
+/// optional second number is a size to truncate the file to afterwards.
 const WRITER: &str = r#"
 import ctypes, mmap, os, platform, sys
 SETUP, SUBMIT, EVENTS = {'x86_64': (206, 209, 208), 'aarch64': (0, 2, 4)}[platform.machine()]
@@ -174,7 +174,7 @@ for line in sys.stdin:
     print(event[2], flush=True)
 "#;
 
-/// What becomes of a write when the volume is full.
+/// The result of a write to a full volume: -ENOSPC.
 const NO_SPACE: i64 = -28;
 
 struct Writer {
@@ -204,7 +204,7 @@ impl Writer {
         line.trim_end().to_owned()
     }
 
-    /// Writes 4096 bytes; what came of it.
+    /// Writes 4096 bytes, and returns the result.
     fn write(&mut self, order: &str) -> i64 {
         writeln!(self.stdin, "{order}").unwrap();
         self.hear().parse().unwrap()
@@ -224,7 +224,8 @@ fn filler(at: &Path) -> fs::File {
     fs::OpenOptions::new().create(true).append(true).open(at.join(name)).unwrap()
 }
 
-/// Takes all space that a mount can have. What merging and other mounts free comes a little later.
+/// Uses all the space that a mount can get, including what compaction and other mounts free a
+/// little later.
 fn fill(at: &Path) {
     const REFUSALS: u32 = 4;
     let mut file = filler(at);
@@ -260,7 +261,7 @@ fn a_write_that_fails_changes_no_size_that_another_host_has_set() {
     let Some(mut writer) = Writer::open(&here.join("file")) else { return };
     let size = || fs::metadata(there.join("file")).unwrap().len();
 
-    // The kernel here knows the file as it was opened: empty.
+    // This host's kernel has cached the size at open: zero.
     elsewhere.write_all_at(&[b'x'; 10_001], 0).unwrap();
     elsewhere.sync_all().unwrap();
     // A full volume refuses new files.
@@ -270,14 +271,14 @@ fn a_write_that_fails_changes_no_size_that_another_host_has_set() {
     assert_eq!(size(), 10_001);
     assert!(fs::read(there.join("file")).unwrap() == [b'x'; 10_001]);
 
-    // Or longer than it is. All its blocks stay in use.
+    // Now the cached size is too large. The truncation frees no block.
     assert_eq!(fs::metadata(here.join("file")).unwrap().len(), 10_001);
     elsewhere.set_len(8_193).unwrap();
     fill(&here);
     assert_eq!(writer.write("1048576"), NO_SPACE);
     assert_eq!(size(), 8_193);
 
-    // A program that cuts the file itself, because its write has failed, does.
+    // An explicit truncation after the failed write does take effect.
     fill(&here);
     assert_eq!(writer.write("1048576 3"), NO_SPACE);
     assert_eq!(size(), 3);

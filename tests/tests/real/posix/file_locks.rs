@@ -1,7 +1,7 @@
-//! Locks of files by flock(2) and fcntl(2), on two mounts as on two hosts.
+//! flock(2) and fcntl(2) locks across two mounts, which stand for two hosts.
 //!
-//! One process stands for programs on both: to a mount, what it does on the other is somebody
-//! else's. Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! One process acts on both, because each mount treats the other's locks as foreign. Needs root and
+//! /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
@@ -28,7 +28,7 @@ fn open(at: &Path, name: &str) -> File {
     options.read(true).write(true).create(true).truncate(false).open(at.join(name)).unwrap()
 }
 
-/// Bytes of a file, of which 0 are all that follow.
+/// A byte range to lock. Length 0 extends to the end of the file.
 fn span(kind: c_int, start: i64, len: i64) -> Lock {
     let (l_type, l_whence) = (kind as i16, libc::SEEK_SET as i16);
     Lock { l_type, l_whence, l_start: start, l_len: len, l_pid: 0 }
@@ -52,7 +52,7 @@ fn try_whole(file: &File, operation: FlockOperation) -> bool {
     }
 }
 
-/// Two mounts of a volume, and where they are.
+/// Two mounts of a volume, and their mount points.
 fn two(volume: &Volume) -> ([Mount; 2], [PathBuf; 2]) {
     let [(one, a), (two, b)] = ["a", "b"].map(|name| volume.mount(name));
     ([one, two], [a, b])
@@ -68,7 +68,7 @@ fn whole_files_are_locked_on_all_hosts() {
     assert!(try_whole(&here, NonBlockingLockExclusive));
     assert!(!try_whole(&there, NonBlockingLockShared));
     assert!(!try_whole(&open(&a, "file"), NonBlockingLockShared));
-    // It is no lock of fcntl(2).
+    // flock and fcntl locks are independent.
     assert_eq!(try_span(&there, libc::F_WRLCK, 0, 0), Ok(()));
 
     assert!(try_whole(&here, NonBlockingLockShared));
@@ -84,7 +84,7 @@ fn whole_files_are_locked_on_all_hosts() {
     let (there, waited) = waiter.join().unwrap();
     assert!(waited >= HALF_SECOND / 2, "{waited:?}");
 
-    // A program that is killed while it waits ends, and one that had the lock leaves it.
+    // A waiter can be killed, and closing the holder's file releases the lock.
     let mut waiting = Command::new("flock").arg(a.join("file")).arg("true").spawn().unwrap();
     thread::sleep(HALF_SECOND);
     waiting.kill().unwrap();
@@ -100,7 +100,7 @@ fn whole_files_are_locked_on_all_hosts() {
 }
 
 #[test]
-fn parts_of_files_are_locked_on_all_hosts() {
+fn byte_ranges_are_locked_on_all_hosts() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mounts, [a, b]) = two(&volume);
@@ -116,11 +116,11 @@ fn parts_of_files_are_locked_on_all_hosts() {
     assert_eq!(try_span(&here, libc::F_UNLCK, 110, 10), Ok(()));
     assert_eq!(try_span(&there, libc::F_WRLCK, 110, 10), Ok(()));
 
-    // Whoever closes any descriptor of the file has no lock of its parts.
+    // Closing any descriptor of the file releases the process's record locks.
     drop(File::open(a.join("file")).unwrap());
     assert_eq!(try_span(&there, libc::F_WRLCK, 0, 0), Ok(()));
 
-    // Not so those of an open file.
+    // It does not release open file description (OFD) locks.
     let whole = span(libc::F_WRLCK, 0, 0);
     assert_eq!(try_span(&there, libc::F_UNLCK, 0, 0), Ok(()));
     fcntl(&here, FcntlArg::F_OFD_SETLK(&whole)).unwrap();
@@ -139,7 +139,7 @@ fn a_close_ends_when_its_locks_are_free_on_all_hosts() {
     let mut server = volume.serve();
     let (mounts, [a, b]) = two(&volume);
     let there = open(&b, "file");
-    // So the leader decides.
+    // With a lock on the second mount, the leader decides all locks of this file.
     try_span(&there, libc::F_WRLCK, 1, 1).unwrap();
     for round in 0..500 {
         let here = open(&a, "file");
@@ -149,7 +149,7 @@ fn a_close_ends_when_its_locks_are_free_on_all_hosts() {
         try_span(&there, libc::F_UNLCK, 0, 1).unwrap();
     }
 
-    // A leader that is silent is waited for, but no longer than the lease lasts.
+    // A close waits for an unresponsive leader, but at most until the lease expires.
     let here = open(&a, "file");
     try_span(&here, libc::F_WRLCK, 0, 1).unwrap();
     server.signal(Signal::STOP);
@@ -170,7 +170,7 @@ fn a_child_that_ends_takes_no_lock_from_its_parent() {
     let mut server = volume.serve();
     let (mounts, [a, b]) = two(&volume);
     let there = open(&b, "file");
-    // Opened for reading before the mount's first lock: the kernel tells of its end only.
+    // Opened for reading before the mount's first lock, so the kernel sends only RELEASE for it.
     let first = File::open(a.join("file")).unwrap();
     try_span(&first, libc::F_RDLCK, 0, 1).unwrap();
     let mut child = Command::new("sleep").arg("60").stdin(first).spawn().unwrap();
@@ -186,7 +186,7 @@ fn a_child_that_ends_takes_no_lock_from_its_parent() {
 }
 
 #[test]
-fn who_would_wait_for_himself_is_told() {
+fn deadlock_across_hosts_returns_edeadlk() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mounts, at) = two(&volume);
@@ -198,7 +198,7 @@ fn who_would_wait_for_himself_is_told() {
             wait_for_span(&first, libc::F_WRLCK, 0, 1).unwrap();
             both.wait();
             let waited = wait_for_span(&second, libc::F_WRLCK, 0, 1);
-            // Closing them lets the other go on.
+            // Closing the files lets the other thread continue.
             drop((first, second));
             waited
         })
@@ -217,7 +217,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
     let mut server = volume.serve();
     let (one, a) = volume.mount("a");
     let (mut other, b) = volume.mount_with("b", "nowatchdog");
-    // Of one file a mount decides alone, of the other the leader does.
+    // The first file is delegated to one mount. The leader decides the locks of the second.
     let (alone, shared) = (open(&a, "alone"), open(&a, "shared"));
     let there = ["alone", "shared"].map(|name| open(&b, name));
     assert!(try_whole(&alone, NonBlockingLockExclusive));
@@ -231,7 +231,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
     assert!(try_whole(&there[0], NonBlockingLockExclusive));
     assert!(!try_whole(&alone, NonBlockingLockShared));
 
-    // Stopped for longer than others wait for it: they get the lock, and it learns that.
+    // A client that is paused past the recovery window loses its locks, and its calls fail.
     other.process.signal(Signal::STOP);
     server.hear("is evicted");
     until("its lock is free", || try_whole(&alone, NonBlockingLockExclusive).then_some(()));
@@ -239,7 +239,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
     other.process.hear("this client was evicted");
     assert!((&there[0]).write_all(b"mine").is_err());
     assert_eq!(flock(&there[0], NonBlockingLockShared), Err(rustix::io::Errno::IO));
-    // A mount ends when nobody uses it any more.
+    // A mount exits only after its files are closed.
     drop((there, alone, shared));
     other.kill();
     one.stop();
@@ -247,7 +247,7 @@ fn locks_outlive_the_leader_but_not_their_mount() {
 }
 
 #[test]
-fn who_holds_a_lock_is_shown_on_his_host() {
+fn locks_command_lists_local_holders() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ([one, two], [a, b]) = two(&volume);
@@ -273,7 +273,7 @@ fn who_holds_a_lock_is_shown_on_his_host() {
 }
 
 #[test]
-fn host_and_process_of_who_holds_a_lock_or_waits_are_shown_on_every_host() {
+fn holders_and_waiters_are_listed_on_every_host() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mounts, [a, b]) = two(&volume);
@@ -292,7 +292,7 @@ fn host_and_process_of_who_holds_a_lock_or_waits_are_shown_on_every_host() {
     assert_eq!((text(), holders(&b)), (String::new(), vec![]));
     assert!(String::from_utf8(run(&b, &[]).stderr).unwrap().contains("not a regular file"));
 
-    // Their mount decides alone, and they are more than one answer has room for.
+    // These locks are delegated to their mount, and do not fit in one reply.
     assert!(try_whole(&here, FlockOperation::NonBlockingLockShared));
     let mut expected = vec![json!(["holds", a, pid, "flock", "shared", 0, null])];
     for first in (0..400).step_by(10) {
@@ -306,10 +306,10 @@ fn host_and_process_of_who_holds_a_lock_or_waits_are_shown_on_every_host() {
 
     let mut waiter = Command::new("flock").arg(b.join("file")).arg("true").spawn().unwrap();
     expected.push(json!(["waits", b, waiter.id(), "flock", "exclusive", 0, null]));
-    until("he waits", || (holders(&a) == expected).then_some(()));
+    until("the waiter is listed", || (holders(&a) == expected).then_some(()));
     drop(here);
     assert!(waiter.wait().unwrap().success());
-    until("nobody is left", || holders(&a).is_empty().then_some(()));
+    until("no holder is left", || holders(&a).is_empty().then_some(()));
     mounts.into_iter().for_each(Mount::stop);
     server.stop();
 }
@@ -368,7 +368,7 @@ fn a_flock_does_not_overtake_the_close_before_it() {
     let Some(volume) = Volume::make("64M") else { return };
     let _server = volume.serve();
     let (mount, at) = volume.mount("at");
-    // In a process of its own: one that another test starts would keep the file open for a moment.
+    // In a separate process: a child forked by another test would briefly keep the file open.
     let script = "import fcntl, os
 for _ in range(10000):
     for file in [os.open('file', os.O_CREAT), os.open('file', 0)]:

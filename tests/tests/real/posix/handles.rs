@@ -1,7 +1,7 @@
-//! Handles of files, as NFS servers keep them: they lead to the same file on every host, and after
-//! a mount has come back.
+//! File handles, as NFS servers use them. A handle resolves to the same file on every host, and
+//! after a remount.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::volume::Volume;
@@ -26,7 +26,7 @@ fn read(at: &Path, handle: &str) -> String {
 }
 
 #[test]
-fn a_handle_leads_to_its_file_on_every_host_until_that_is_gone() {
+fn handle_resolves_on_every_host_until_deletion() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -34,7 +34,7 @@ fn a_handle_leads_to_its_file_on_every_host_until_that_is_gone() {
     fs::write(here.join("a/b/file"), "it").unwrap();
     let (file, dir) = (handle(&here.join("a/b/file")), handle(&here.join("a/b")));
     one.stop();
-    // The kernel has never heard of them there.
+    // The other host's kernel has never cached these inodes.
     assert_eq!(read(&there, &file), "it");
     assert_eq!(read(&there, &dir), format!("{} file", there.join("a/b").display()));
 

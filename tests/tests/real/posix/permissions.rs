@@ -1,6 +1,6 @@
 //! Permissions between two mounts, and the attributes that need a capability.
 //!
-//! Needs root and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::program;

@@ -1,6 +1,6 @@
-//! Each mode of fallocate(2), as another host sees it: size, space taken, data and holes.
+//! Each mode of fallocate(2), as another host sees it: size, allocated space, data and holes.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::volume::Volume;
@@ -12,7 +12,7 @@ use std::path::Path;
 
 const BLOCK: u64 = 4096;
 
-/// A sign for each block of a file, data or hole; and how many it takes.
+/// A character for each block of a file (`#` data, `.` hole), then the number of allocated blocks.
 fn shape(path: &Path) -> String {
     let file = File::open(path).unwrap();
     let found = file.metadata().unwrap();
@@ -29,7 +29,7 @@ fn shape(path: &Path) -> String {
 }
 
 #[test]
-fn space_that_is_asked_for_is_counted_and_reads_as_a_hole() {
+fn preallocated_space_is_counted_and_reads_as_a_hole() {
     Volume::on_two_hosts(|here, there| {
         let file = File::create(here.join("file")).unwrap();
         let write = |block| file.write_all_at(&[1; BLOCK as usize], block * BLOCK).unwrap();

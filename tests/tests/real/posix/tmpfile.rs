@@ -1,6 +1,6 @@
-//! Files that are made without a name, as `O_TMPFILE` asks for.
+//! Unnamed files created with `O_TMPFILE`.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::volume::Volume;
@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
 #[test]
-fn a_file_without_a_name_gets_one_or_goes() {
+fn tmpfile_is_linked_or_deleted() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -28,7 +28,7 @@ fn a_file_without_a_name_gets_one_or_goes() {
     drop((named, unnamed));
     assert_eq!(fs::read(there.join("file")).unwrap(), b"it");
     assert_eq!(fs::metadata(there.join("file")).unwrap().nlink(), 1);
-    // Once it has lost its name it gets none any more.
+    // A file that has been unlinked cannot be linked again.
     let open = File::open(here.join("file")).unwrap();
     fs::remove_file(there.join("file")).unwrap();
     let path = format!("/proc/self/fd/{}", open.as_raw_fd());

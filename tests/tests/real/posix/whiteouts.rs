@@ -1,6 +1,6 @@
-//! Renames that leave a whiteout, as overlayfs needs them.
+//! `RENAME_WHITEOUT`, which overlayfs needs.
 //!
-//! Needs user 0 and /dev/fuse, and says so where they are lacking.
+//! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::volume::Volume;
@@ -10,7 +10,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 #[test]
-fn a_whiteout_takes_the_place_of_what_is_moved() {
+fn rename_leaves_a_whiteout_at_the_source() {
     Volume::on_two_hosts(|here, there| {
         let rename = |from, to, flags| {
             renameat_with(CWD, here.join(from), CWD, here.join(to), RenameFlags::WHITEOUT | flags)
