@@ -305,7 +305,7 @@ fn dead_links_are_reported() {
 }
 
 /// The documents that trace requests through the code.
-const ROUTES: [&str; 2] = ["docs/internals/README.md", "docs/internals/storage/fsync.md"];
+const ROUTES: [&str; 2] = ["docs/internals/routes.md", "docs/internals/storage/fsync.md"];
 
 /// Counts the functions that a step of such a trace names, and lists those missing from its files.
 fn functions<'a>(step: &'a str, sources: &[Source]) -> (usize, Vec<&'a str>) {
