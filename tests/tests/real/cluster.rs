@@ -147,7 +147,7 @@ fn watchdog_kills_mount_paused_too_long() {
     let watchdog = child_of(pid).unwrap();
     kill_process(watchdog, Signal::KILL).unwrap();
     mount.process.hear("watchdog exited; restarted it");
-    until("twatchdog exited; restarted it", || child_of(pid).filter(|found| *found != watchdog));
+    until("a new watchdog runs", || child_of(pid).filter(|found| *found != watchdog));
     write(&at, 2).unwrap().sync_all().unwrap();
     mount.process.signal(Signal::STOP);
     assert_eq!(mount.process.end().signal(), Some(9));

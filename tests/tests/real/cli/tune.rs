@@ -136,6 +136,7 @@ fn corrupt_spare_and_quorum_block_do_not_block_tune_of_a_file() {
     file.write_all_at(&[0xff; 64], (64 << 20) - BLOCK_BYTES as u64).unwrap();
     assert_eq!(volume.outrider(&["check", "v"]).status.code(), Some(4));
     volume.succeeds(&["tune", "-L", "x", "v"]);
+    // The lease in a corrupt block is unknown, so the server first waits out the maximum lease.
     volume.serve("0").stop();
     volume.succeeds(&["check", "v"]);
 }

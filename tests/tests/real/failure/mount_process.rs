@@ -89,7 +89,8 @@ fn umount_reports_eviction() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     // The mount is paused past the recovery window, without a watchdog to kill it.
     let mut server = volume.serve();
-    let (mut mount, at) = volume.mount_with("at", "nowatchdog");
+    // This also tests `nowitness`, the old name of `nowatchdog`.
+    let (mut mount, at) = volume.mount_with("at", "nowitness");
     mount.process.signal(Signal::STOP);
     server.hear("is evicted");
     mount.process.signal(Signal::CONT);
