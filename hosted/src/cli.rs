@@ -1,7 +1,4 @@
-//! The commands, as they are typed.
-//!
-//! What this module deliberately doesn't know: how a volume is made or checked, which the core
-//! does.
+//! The command-line interface: one module per command, with its options and its output.
 
 mod changes;
 mod check;
@@ -101,7 +98,7 @@ impl Command {
 }
 
 impl Command {
-    /// The device that it is told, if it takes one.
+    /// The command's device argument, if it has one.
     fn device(&mut self) -> Option<&mut PathBuf> {
         match self {
             Command::Mkfs(options) => Some(&mut options.device),
@@ -131,12 +128,12 @@ impl Command {
     }
 }
 
-/// Carries out a command; its status.
+/// Runs a command and returns its exit code.
 pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
     let is_check = matches!(program.command, Command::Check(_));
     if let Some(device) = program.command.device() {
         *device = crate::volume::tag::resolve(device).map_err(|failure| match is_check {
-            true => Failure { status: check::OPERATION, ..failure },
+            true => Failure { status: check::OPERATIONAL_ERROR, ..failure },
             false => failure,
         })?;
     }

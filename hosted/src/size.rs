@@ -1,10 +1,9 @@
-//! Sizes as people write them: bytes, or a number with K, M, G, T or P behind it, each 1024 times
-//! the one before.
+//! Parsing and formatting of sizes, with the binary suffixes K, M, G, T and P.
 
-/// The size in bytes that a text names.
+/// Parses a size, and returns it in bytes.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
     let wrong = || {
-        format!("{text:?} is not a size: a whole number with K, M, G, T or P behind it, as in 100M")
+        format!("{text:?} is not a size; use an integer with suffix K, M, G, T or P, as in 100M")
     };
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let shift = match text[digits.len()..].to_ascii_uppercase().as_str() {
@@ -17,8 +16,8 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
         unit @ ("KB" | "MB" | "GB" | "TB" | "PB") => {
             let letter = &unit[..1];
             return Err(format!(
-                "{text:?} could mean thousands or 1024s; write {digits}{letter} for {digits} \
-                 {letter}iB"
+                "{text:?} is ambiguous (powers of 1000 or 1024); write {digits}{letter} for \
+                 {digits} {letter}iB"
             ));
         }
         _ => return Err(wrong()),
@@ -27,8 +26,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     number.checked_mul(1 << shift).ok_or_else(|| format!("{text} is too large"))
 }
 
-/// A size as people read it: in the largest unit that needs no fraction, or with one digit behind
-/// the point.
+/// Formats a size in the largest unit that fits, with one decimal place unless it is exact.
 pub(crate) fn show(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = (bytes.checked_ilog2().unwrap_or(0) / 10) as usize;
@@ -47,7 +45,7 @@ mod tests {
     use super::{parse, show};
 
     #[test]
-    fn what_could_mean_two_sizes_is_no_size() {
+    fn decimal_suffixes_are_rejected() {
         for (text, instead) in [("100MB", "write 100M for 100 MiB"), ("2tb", "write 2T for 2 TiB")]
         {
             let error = parse(text).unwrap_err();

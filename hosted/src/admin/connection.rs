@@ -1,14 +1,12 @@
-//! Asking the leader, as a guest: who that is stands in the voters' blocks.
+//! Admin connections: finding the leader through the quorum blocks, and sending it requests.
 //!
 //! # Invariants
 //!
-//! * It ends within a few seconds, or as many as it is given, whatever the leader does.
+//! * Every call returns within [`LEADER_TIMEOUT`] or the given timeout, whatever the leader does.
 //! * Nothing is written to the device.
-//! * What it took of memory is given back: some ask again and again.
-//! * Nobody is asked who isn't [seen to write](prove) to the device. What a copy of a volume
-//!   says of its leader is true of the original, whose servers have nothing to do with the copy.
-//!
-//! What this module deliberately doesn't know: what is done with the answer.
+//! * A connection's memory is freed with it, because some commands connect repeatedly.
+//! * Requests go only to a leader that is [seen to write](prove) to this device. The quorum blocks
+//!   of a copied volume name the original's leader, which does not serve the copy.
 
 use crate::failure::Failure;
 use crate::volume::device::{Image, system};
@@ -36,43 +34,42 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-/// How long the leader may take.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// How long a mount may take to say how it is mounted.
-const ANSWER: Duration = Duration::from_millis(500);
-/// How often its block is read until it has changed.
-const GLANCE: Duration = Duration::from_millis(10);
-/// The connection, of which there is one.
+/// Timeout for connecting to the leader, and for each reply.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a mount to report whether it is a snapshot mount.
+const MOUNT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Poll interval for a change of the leader's quorum block.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The id of the only connection.
 const STREAM: StreamId = StreamId(1);
 
-/// A volume, and where it is mounted if that is how it was named.
+/// A volume's device, and its mount point if a path in a mount was given.
 pub(crate) struct Target {
     pub(crate) device: PathBuf,
     pub(crate) mounted: Option<PathBuf>,
 }
 
 impl Target {
-    /// Refuses a mount that is read as a snapshot: what its device says of servers is true of the
-    /// original's.
+    /// Rejects a snapshot mount: the quorum blocks on its device describe the original's servers.
     pub(crate) fn check_served(&self) -> Result<(), Failure> {
         match self.mounted.as_deref().filter(|at| is_snapshot(at)) {
             None => Ok(()),
             Some(at) => {
                 let (at, device) = (at.display(), self.device.display());
                 Err(Failure::new(format!(
-                    "{at} shows {device} as a snapshot, which is read without a server; name a \
-                     mount of the volume itself"
+                    "{at} is a snapshot mount of {device} and has no server; specify a mount of \
+                     the volume itself"
                 )))
             }
         }
     }
 
-    /// The volume that a device is, or in whose mount a path is.
+    /// Resolves `path`, which is a device or a path in a mount.
     pub(crate) fn find(path: &Path) -> Result<Target, Failure> {
-        // By the table: to look at a mount without a server would take until there is one, and one
-        // whose process is gone can't be looked at.
+        // Use the mount table: stat blocks on a mount without a server, and fails on a mount whose
+        // process has exited.
         let table = mounts().map_err(|error| system(path, "find the mount of", &error))?;
-        let found = resolve(&table, path).map_err(|error| system(path, "look at", &error))?;
+        let found = resolve(&table, path).map_err(|error| system(path, "access", &error))?;
         if let Some(mount) = over(&table, &found).filter(|mount| mount.is_outrider()) {
             let (device, at) = (mount.source.clone().into(), mount.path.clone());
             return Ok(Target { device, mounted: Some(at) });
@@ -82,36 +79,37 @@ impl Target {
             Ok(true) => {
                 let path = path.display();
                 Err(Failure::new(format!(
-                    "{path} is in no mount of an Outrider volume; name a path in one, or the device"
+                    "{path} is not in a mounted Outrider volume; specify a path in a mount, or the \
+                     device"
                 )))
             }
-            Err(error) => Err(system(path, "look at", &error)),
+            Err(error) => Err(system(path, "access", &error)),
         }
     }
 }
 
-/// Whether the mount at this path is read without a server. One that doesn't answer at once isn't:
-/// it would wait for none.
+/// Whether the mount at `at` is a snapshot mount. A mount that does not reply at once is not,
+/// because a snapshot mount never waits for a server.
 fn is_snapshot(at: &Path) -> bool {
-    let (told, answer) = channel();
+    let (sender, answer) = channel();
     let at = at.to_owned();
     thread::spawn(move || {
         let mut value = [0; 1];
         let len = rustix::fs::getxattr(&at, telling_xattr(&at, SNAPSHOT_XATTR), &mut value);
-        // Nobody waits any more.
-        let _ = told.send(len == Ok(1) && value == *b"1");
+        // The receiver may have timed out.
+        let _ = sender.send(len == Ok(1) && value == *b"1");
     });
-    answer.recv_timeout(ANSWER).unwrap_or(false)
+    answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or(false)
 }
 
-/// The leader that the voters' blocks name.
+/// Reads the leader from the quorum blocks.
 pub(crate) fn leader(image: &Image, volume: &Super) -> Result<Option<Leader>, Failure> {
     let mut memory = Passing::default();
-    let blocks = memory.carve(WatcherBlocks::carve).expect("it takes what it measured");
+    let blocks = memory.carve(WatcherBlocks::carve).expect("the memory was sized by measuring");
     let timing = quorum::Timing::of_lease(volume.fields().limits.lease_ms.get());
     let (volume, voters) = (volume.volume(), Slots::of(volume));
     let mut watcher = Watcher::new(volume, QUORUM_BLKNO, voters, timing, 0, blocks)
-        .expect("what the super block may say holds together");
+        .expect("a verified super block has valid times");
     let now = BootClock.now();
     while let Some(mut request) = watcher.poll_request(now) {
         let mut result = Err(IoError::Unsupported);
@@ -124,76 +122,72 @@ pub(crate) fn leader(image: &Image, volume: &Super) -> Result<Option<Leader>, Fa
     Ok(watcher.leader())
 }
 
-/// A leader that serves the device at hand, and not only one that this is a copy of: nobody else
-/// can be asked.
+/// A leader that serves this device, rather than the original of a copy. Connecting requires one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Proven(Leader);
 
-/// Waits until the leader is seen to write to the device; says so if that takes longer than its
-/// lease. One that needs to write more seldom than anybody waits here is believed.
+/// Waits until the leader rewrites its quorum block, and fails if that takes longer than its lease.
+/// A leader whose renewal interval is too long to wait for is accepted unverified.
 pub(crate) fn prove(image: &Image, volume: &Super, leader: &Leader) -> Result<Proven, String> {
     let timing = quorum::Timing::of_lease(volume.fields().limits.lease_ms.get());
     let renewal = Duration::from_millis(timing.renew_ms.into());
-    let patience = Duration::from_millis(timing.observe_ms.into()).min(PATIENCE);
-    let Some(slot) = Slot::new(leader.term.slot()).filter(|_| renewal < patience / 2) else {
+    let timeout = Duration::from_millis(timing.observe_ms.into()).min(LEADER_TIMEOUT);
+    let Some(slot) = Slot::new(leader.term.slot()).filter(|_| renewal < timeout / 2) else {
         return Ok(Proven(*leader));
     };
-    let until = BootClock.now().plus(patience);
+    let until = BootClock.now().plus(timeout);
     while BootClock.now() < until {
         let block = image.read(slot.blkno(QUORUM_BLKNO)).map_err(|failure| failure.what)?;
-        let says = parse(&block, &volume.volume(), QUORUM_BLKNO, slot).ok().flatten();
-        if says.is_some_and(|says| (says.seq, says.incarnation) != (leader.seq, leader.incarnation))
-        {
+        let record = parse(&block, &volume.volume(), QUORUM_BLKNO, slot).ok().flatten();
+        if record.is_some_and(|record| {
+            (record.seq, record.incarnation) != (leader.seq, leader.incarnation)
+        }) {
             return Ok(Proven(*leader));
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     Err(format!(
-        "it has written nothing to {} for {} ms: it has ended, so start one with outrider server, \
-         or this is a copy of the volume that it serves",
+        "it has not written to {} for {} ms: either it is down (start a server with outrider \
+         server), or this device is a copy of the volume that it serves",
         image.name(),
-        patience.as_millis()
+        timeout.as_millis()
     ))
 }
 
-/// Asks the leader, and hands over what it answers. Otherwise says why there is no answer.
+/// Sends one request to the leader, and returns what `take` extracts from the reply.
 pub(crate) fn ask<T>(
     volume: &Super,
     leader: &Proven,
     request: &ClientRequest<'_>,
     take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
 ) -> Result<T, String> {
-    let answer = ask_for(PATIENCE, volume, leader, request, take)?;
-    answer.map_err(|error| format!("it refuses ({error:?})"))
+    let answer = ask_for(LEADER_TIMEOUT, volume, leader, request, take)?;
+    answer.map_err(|error| format!("request rejected ({error:?})"))
 }
 
-/// The same with as much patience as is given, and with what it refuses for.
+/// Like [`ask`], but with a timeout, and returns the error code of a rejected request.
 pub(crate) fn ask_for<T>(
-    patience: Duration,
+    timeout: Duration,
     volume: &Super,
     leader: &Proven,
     request: &ClientRequest<'_>,
     take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
 ) -> Result<Result<T, ErrorCode>, String> {
-    Asking::connect(&mut Passing::default(), volume, leader)?.ask(patience, request, take)
+    Asking::connect(&mut Passing::default(), volume, leader)?.ask(timeout, request, take)
 }
 
-/// Why the leader can't be connected to, and where to look.
-fn unheard(error: &io::Error) -> String {
+/// Describes a failure to connect to the leader, with a hint.
+fn connect_error(error: &io::Error) -> String {
     match error.kind() {
-        ErrorKind::ConnectionRefused => {
-            "nothing accepts connections there; has it ended?".to_owned()
-        }
+        ErrorKind::ConnectionRefused => "connection refused; is the server running?".to_owned(),
         ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => {
-            format!(
-                "no answer ({error}); is its host up, and does a firewall let the port through?"
-            )
+            format!("no response ({error}); is its host up, and is the port open in the firewall?")
         }
-        _ => format!("no connection ({error})"),
+        _ => format!("cannot connect ({error})"),
     }
 }
 
-/// Why a mount is not let in, and what to do: what becomes of looking for the leader, as it does.
+/// Diagnoses why a mount has not been admitted, by contacting the leader as the mount does.
 pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
     let name = path.display();
     let image = match Image::open(path) {
@@ -204,8 +198,8 @@ pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
         Err(failure) => return failure.what,
         Ok(None) => {
             return format!(
-                "no server of {name} runs; start one with outrider server, or wait for one with \
-                 -o noserver=wait"
+                "no server of {name} is running; start one with outrider server, or wait for one \
+                 with -o noserver=wait"
             );
         }
         Ok(Some(leader)) => leader,
@@ -214,35 +208,34 @@ pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
     match prove(&image, volume, &at)
         .and_then(|leader| ask(volume, &leader, &ClientRequest::Status, take))
     {
-        Err(why) => format!("the server of {name} at {} can't be asked: {why}", at.endpoint),
+        Err(why) => format!("cannot query the server of {name} at {}: {why}", at.endpoint),
         Ok(()) => format!(
-            "the server of {name} at {} has not let this mount in yet; outrider status says what \
-             it waits for",
+            "the server of {name} at {} has not admitted this client yet; see outrider status",
             at.endpoint
         ),
     }
 }
 
-/// A guest's connection.
+/// An admin connection to the leader.
 pub(crate) struct Asking<'m> {
     session: ClientSession<'m>,
     socket: TcpStream,
 }
 
 impl<'m> Asking<'m> {
-    /// Asks, and hands over what is answered, or what it is refused for.
+    /// Sends a request, and returns what `take` extracts from the reply, or the error code.
     pub(crate) fn ask<T>(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         request: &ClientRequest<'_>,
         take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
     ) -> Result<Result<T, ErrorCode>, String> {
-        let until = BootClock.now().plus(patience);
+        let until = BootClock.now().plus(timeout);
         let mut asked = false;
         loop {
             let now = BootClock.now();
             if now >= until {
-                return Err("it doesn't answer".to_owned());
+                return Err("request timed out".to_owned());
             }
             self.turn(now)?;
             if self.session.is_up() && !asked {
@@ -252,7 +245,7 @@ impl<'m> Asking<'m> {
             let answer = match self.session.head() {
                 Some(Incoming::Answer(_, Outcome::Done(answer))) => {
                     let taken = take(&answer).map(Ok);
-                    Some(taken.ok_or_else(|| "it answers something else".to_owned()))
+                    Some(taken.ok_or_else(|| "unexpected reply".to_owned()))
                 }
                 Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Some(Ok(Err(error))),
                 Some(Incoming::Request(_)) | None => None,
@@ -267,29 +260,29 @@ impl<'m> Asking<'m> {
         }
     }
 
-    /// Keeps the connection while nothing is asked: to be called several times a second.
+    /// Keeps an idle connection alive. Must be called several times a second.
     pub(crate) fn rest(&mut self) -> Result<(), String> {
         self.turn(BootClock.now())?;
         self.receive()?;
         self.turn(BootClock.now())
     }
 
-    /// Asks and waits as long as is usual.
+    /// Sends a request with the default timeout.
     pub(crate) fn question<T>(
         &mut self,
         request: &ClientRequest<'_>,
         take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
     ) -> Result<T, String> {
-        let answer = self.ask(PATIENCE, request, take)?;
-        answer.map_err(|error| format!("it refuses ({error:?})"))
+        let answer = self.ask(LEADER_TIMEOUT, request, take)?;
+        answer.map_err(|error| format!("request rejected ({error:?})"))
     }
 
-    /// Whether the leader has these features too.
+    /// Whether the leader supports these protocol features.
     pub(crate) fn has(&self, features: u64) -> bool {
         self.session.has(features)
     }
 
-    /// How full the volume is.
+    /// Requests the volume's space usage.
     pub(crate) fn space(&mut self) -> Result<Statfs, String> {
         self.question(&ClientRequest::Statfs, |answer| match answer {
             ServerAnswer::Statfs(space) => Some(*space),
@@ -297,14 +290,14 @@ impl<'m> Asking<'m> {
         })
     }
 
-    /// Connects, in this memory.
+    /// Connects to the leader, with the session's buffers in `memory`.
     pub(crate) fn connect(
         memory: &'m mut Passing,
         volume: &Super,
         leader: &Proven,
     ) -> Result<Asking<'m>, String> {
         let Proven(leader) = leader;
-        let failed = |error: std::io::Error| format!("it can't be reached: {error}");
+        let failed = |error: std::io::Error| format!("cannot set up the connection: {error}");
         let mut entropy = SystemEntropy::open().map_err(failed)?;
         let (mut nonce, mut random) = ([0; 16], [0; 16]);
         entropy.fill(&mut nonce);
@@ -322,47 +315,49 @@ impl<'m> Asking<'m> {
             line: LineLimits::MIN,
         };
         let to = SocketAddr::from(leader.endpoint);
-        let socket = TcpStream::connect_timeout(&to, PATIENCE).map_err(|error| unheard(&error))?;
+        let socket = TcpStream::connect_timeout(&to, LEADER_TIMEOUT)
+            .map_err(|error| connect_error(&error))?;
         let carve = |arena: &mut Arena<'m>| ClientSession::carve(arena, &limits, config);
-        let mut session = memory.carve(carve).expect("it takes what it measured");
+        let mut session = memory.carve(carve).expect("the memory was sized by measuring");
         socket.set_read_timeout(Some(Duration::from_millis(20))).map_err(failed)?;
-        socket.set_write_timeout(Some(PATIENCE)).map_err(failed)?;
+        socket.set_write_timeout(Some(LEADER_TIMEOUT)).map_err(failed)?;
         session.has_read(leader.incarnation);
         session.connect(BootClock.now(), STREAM, random);
         Ok(Asking { session, socket })
     }
 
-    /// Lets the session work, and sends what it has to send.
+    /// Steps the session and sends its pending bytes.
     fn turn(&mut self, now: Instant) -> Result<(), String> {
         self.session.step(now);
         if let Some((_, end)) = self.session.poll_close() {
-            return Err(format!("it ends the connection ({end:?})"));
+            return Err(format!("connection ended ({end:?})"));
         }
         loop {
             let bytes = self.session.send_bytes(STREAM);
             if bytes.is_empty() {
                 return Ok(());
             }
-            let sent = self.socket.write(bytes).map_err(|error| format!("it is gone: {error}"))?;
+            let sent =
+                self.socket.write(bytes).map_err(|error| format!("connection lost: {error}"))?;
             self.session.sent(STREAM, sent);
         }
     }
 
-    /// Waits a little for bytes, and takes them.
+    /// Waits briefly for bytes, and passes them to the session.
     fn receive(&mut self) -> Result<(), String> {
         let space = self.session.recv_space(STREAM);
         if space.is_empty() {
             return Ok(());
         }
         match self.socket.read(space) {
-            Ok(0) => Err("it has closed the connection".to_owned()),
+            Ok(0) => Err("connection closed by the server".to_owned()),
             Ok(len) => {
                 self.session.received(BootClock.now(), STREAM, len);
                 Ok(())
             }
             Err(error) => match error.kind() {
                 ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => Ok(()),
-                _ => Err(format!("it is gone: {error}")),
+                _ => Err(format!("connection lost: {error}")),
             },
         }
     }

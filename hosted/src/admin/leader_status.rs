@@ -1,10 +1,8 @@
-//! All that the leader says of itself, of its mounts, and of who waits for whom.
+//! The leader's status report: its state, its clients and the waiting lock requests.
 //!
 //! # Invariants
 //!
-//! * It ends within seconds, whatever the leader does.
-//!
-//! What this module deliberately doesn't know: what it means.
+//! * Every request has a timeout, so a query ends within seconds whatever the leader does.
 
 use crate::admin::connection::{Asking, Proven};
 use outrider_core::format::ClientId;
@@ -15,35 +13,35 @@ use outrider_core::format::wire::message::{
 };
 use outrider_hosted::platform::memory::Passing;
 
-/// Waiting requests that are asked for.
+/// Maximum number of waiting lock requests to fetch.
 const WAITS_MAX: usize = 256;
 
-/// All that the leader says.
+/// The leader's full status.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     pub(crate) status: Status,
     pub(crate) space: Statfs,
-    /// In the order of their numbers.
+    /// Ordered by client ID.
     pub(crate) clients: Vec<ClientStatusRecord>,
     pub(crate) waits: Vec<LockWaitRecord>,
-    /// What people call the mounts, as far as these and the leader tell.
+    /// The client information that the leader has received. Client ID 0 is the leader itself.
     pub(crate) cards: Vec<Card>,
 }
 
 impl Answer {
     pub(crate) fn ask(volume: &Super, leader: &Proven) -> Result<Answer, String> {
         let mut memory = Passing::default();
-        let mut asking = Asking::connect(&mut memory, volume, leader)?;
-        let status = asking.question(&ClientRequest::Status, |answer| match answer {
+        let mut connection = Asking::connect(&mut memory, volume, leader)?;
+        let status = connection.question(&ClientRequest::Status, |answer| match answer {
             ServerAnswer::Status(status) => Some(*status),
             _ => None,
         })?;
-        let space = asking.space()?;
+        let space = connection.space()?;
         let (mut clients, mut waits) = (Vec::<ClientStatusRecord>::new(), Vec::new());
         loop {
             let from = clients.last().map_or(0, |last| last.client.get().saturating_add(1));
             let request = ClientRequest::Clients(ClientId(from));
-            let more = asking.question(&request, |answer| match answer {
+            let more = connection.question(&request, |answer| match answer {
                 ServerAnswer::Clients(list) => Some(list.records().to_vec()),
                 _ => None,
             })?;
@@ -54,7 +52,7 @@ impl Answer {
         }
         while waits.len() < WAITS_MAX {
             let request = ClientRequest::Waits(waits.len() as u64);
-            let more = asking.question(&request, |answer| match answer {
+            let more = connection.question(&request, |answer| match answer {
                 ServerAnswer::Waits(list) => Some(list.records().to_vec()),
                 _ => None,
             })?;
@@ -63,18 +61,19 @@ impl Answer {
             }
             waits.extend(more);
         }
-        let cards = cards(&mut asking)?;
+        let cards = cards(&mut connection)?;
         Ok(Answer { status, space, clients, waits, cards })
     }
 }
 
-/// What people call the mounts. Something else was asked before.
-pub(crate) fn cards(asking: &mut Asking<'_>) -> Result<Vec<Card>, String> {
+/// Fetches all client information. The connection must have completed a request before, so that the
+/// leader's protocol features are known.
+pub(crate) fn cards(connection: &mut Asking<'_>) -> Result<Vec<Card>, String> {
     let mut cards = Vec::<Card>::new();
-    while asking.has(FEATURE_CARDS) {
+    while connection.has(FEATURE_CARDS) {
         let from = cards.last().map_or(0, |last| last.client.get().saturating_add(1));
         let request = ClientRequest::Cards(ClientId(from));
-        let more = asking.question(&request, |answer| match answer {
+        let more = connection.question(&request, |answer| match answer {
             ServerAnswer::Cards(list) => Some(list.cards().to_vec()),
             _ => None,
         })?;

@@ -1,12 +1,10 @@
-//! The volume's mounts on this host, asked themselves: of one that has died the leader knows
-//! nothing any more, and of one that hangs no more than that it is silent.
+//! Health of the volume's mounts on this host, queried directly. The leader forgets a dead client,
+//! and knows of a hung one only that it is unresponsive.
 //!
 //! # Invariants
 //!
-//! * They are waited for no longer than [`ANSWER`], however many hang; and whoever looks again and
-//!   again leaves no more than one thread behind for each.
-//!
-//! What this module deliberately doesn't know: what to do about it.
+//! * A query takes at most [`MOUNT_TIMEOUT`], however many mounts hang.
+//! * Repeated queries leave at most one blocked thread per mount.
 
 use crate::admin::virtual_xattr::asked;
 use crate::volume::exclusive::holders::stopped_mounts;
@@ -20,31 +18,31 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long they may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+/// Timeout for all mounts together.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a mount answers on its own host.
+/// The health of a local mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answers {
-    /// It does, or this user may not ask. Its programs hold so many file locks, and wait for so
-    /// many.
+    /// It responds, or this user may not query it. The fields count its held and awaited file
+    /// locks.
     Well { held: u64, awaited: u64 },
-    /// The servers have given it up, or it has given up itself: it has nothing but errors.
+    /// The client was evicted or refused, and fails every request.
     Errors,
-    /// Its process is gone.
+    /// Its process has exited.
     Dead,
-    /// It doesn't. These are processes of mounts that are stopped, here.
+    /// It does not respond. The list has the pids of this device's paused mount processes.
     Late(Vec<u32>),
 }
 
-/// A mount of this host.
+/// A mount on this host.
 #[derive(Debug, Clone)]
 pub(crate) struct Here {
     pub(crate) at: PathBuf,
     pub(crate) answers: Answers,
 }
 
-/// Asks all mounts of this device.
+/// Queries all mounts of `device`.
 pub(crate) fn ask(device: &Path) -> Vec<Here> {
     static AWAITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let awaited = || AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -52,18 +50,18 @@ pub(crate) fn ask(device: &Path) -> Vec<Here> {
     let table = mounts().unwrap_or_default().into_iter();
     let ours = table.filter(|mount| mount.is_outrider() && Path::new(&mount.source) == device);
     let places: BTreeSet<PathBuf> = ours.map(|mount| mount.path).collect();
-    let (told, answers) = channel();
+    let (sender, answers) = channel();
     for at in places.iter().filter(|at| awaited().insert((*at).clone())) {
-        let (at, told) = (at.clone(), told.clone());
+        let (at, sender) = (at.clone(), sender.clone());
         thread::spawn(move || {
-            let answer = look(&at);
+            let answer = health(&at);
             awaited().remove(&at);
-            // Nobody may wait any more.
-            let _ = told.send((at, answer));
+            // The receiver may have timed out.
+            let _ = sender.send((at, answer));
         });
     }
-    drop(told);
-    let until = Instant::now() + ANSWER;
+    drop(sender);
+    let until = Instant::now() + MOUNT_TIMEOUT;
     let mut here = Vec::new();
     while let Ok((at, answers)) =
         answers.recv_timeout(until.saturating_duration_since(Instant::now()))
@@ -77,17 +75,20 @@ pub(crate) fn ask(device: &Path) -> Vec<Here> {
     here
 }
 
-fn look(at: &Path) -> Answers {
+fn health(at: &Path) -> Answers {
     match asked(at, &telling_xattr(at, COUNTERS_XATTR)) {
         Err(Errno::NOTCONN) => Answers::Dead,
-        Ok(told)
-            if [&b"state.evicted "[..], b"state.refused "].iter().any(|s| told.starts_with(s)) =>
+        Ok(counters)
+            if [&b"state.evicted "[..], b"state.refused "]
+                .iter()
+                .any(|s| counters.starts_with(s)) =>
         {
             Answers::Errors
         }
-        told => {
-            let told = String::from_utf8(told.unwrap_or_default()).unwrap_or_default();
-            let count = |name| told.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+        counters => {
+            let counters = String::from_utf8(counters.unwrap_or_default()).unwrap_or_default();
+            let count =
+                |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
             let [held, awaited] =
                 ["file_locks.held ", "file_locks.awaited "].map(|name| count(name).unwrap_or(0));
             Answers::Well { held, awaited }

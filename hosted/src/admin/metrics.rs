@@ -1,12 +1,9 @@
-//! `outrider metrics`: what a volume and a mount do, in Prometheus' text format. Mounts and servers
-//! serve the same of themselves.
+//! Metrics of a volume and of a mount, in Prometheus' text format.
 //!
 //! # Invariants
 //!
-//! * That no leader answers is a metric as well, and hides none of the mount's.
-//! * What others call something is the value of a label, which the format quotes.
-//!
-//! What this module deliberately doesn't know: what is worth an alert.
+//! * An unresponsive leader is reported as `outrider_up 0`; the mount's metrics are still included.
+//! * Names that users choose appear only as label values, which the format quotes.
 
 mod mount_metrics;
 mod page;
@@ -39,17 +36,17 @@ pub(crate) fn render(device: &Path, mount: Option<&Told>) -> Result<Vec<u8>, Fai
     let proven = leader.and_then(|leader| connection::prove(&image, &found, &leader).ok());
     let answer = proven.and_then(|leader| Answer::ask(&found, &leader).ok());
     let up = f64::from(u8::from(answer.is_some()));
-    page.gauge("outrider_up", "Whether a leader answers", &[(&[], up)]);
+    page.gauge("outrider_up", "Whether the leader responds", &[(&[], up)]);
     page.gauge(
         "outrider_device_read_seconds",
-        "The longest that the device took for one of the blocks read for this page",
+        "Latency of the slowest block read of this scrape",
         &[(&[], image.slowest_read().as_secs_f64())],
     );
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);
     }
-    if let Some(told) = mount {
-        told.show(&mut page);
+    if let Some(mount) = mount {
+        mount.show(&mut page);
     }
     Ok(page.text())
 }
@@ -63,28 +60,28 @@ fn bytes(blocks: u64) -> f64 {
     float(blocks) * BLOCK_BYTES as f64
 }
 
-/// What the leader says.
+/// Adds the metrics that the leader reports.
 fn volume(page: &mut Page, found: &Super, answer: &Answer) {
     let Answer { status, space, clients, waits, .. } = answer;
     page.gauge("outrider_volume_bytes", "Size of the volume", &[(&[], bytes(found.blocks()))]);
     page.gauge(
         "outrider_free_bytes",
-        "Space that files can have",
+        "Space available to files",
         &[(&[], bytes(space.blocks_free))],
     );
     page.gauge(
         "outrider_quarantined_bytes",
-        "Space kept back until a mount that was cut off is known to be gone",
+        "Space quarantined until evicted clients are fenced",
         &[(&[], bytes(status.blocks_quarantined))],
     );
     page.counter(
         "outrider_commits_total",
-        "Commits since the volume was made",
+        "Commits since the volume was created",
         &[(&[], float(status.commit.0))],
     );
     page.gauge(
         "outrider_leader_seconds",
-        "For how long the leader has led",
+        "Time since the leader was elected",
         &[(&[], Duration::from_millis(status.leading_ms).as_secs_f64())],
     );
     let count = |is: fn(&ClientStatusRecord) -> bool| {
@@ -92,23 +89,27 @@ fn volume(page: &mut Page, found: &Super, answer: &Answer) {
     };
     page.gauge(
         "outrider_mounts",
-        "Mounts with a record, by how they stand",
+        "Clients by state: connected, silent (unresponsive) or cut_off (evicted)",
         &[
             (&[("state", "connected")], count(|client| client.is_connected() && !client.is_out())),
             (&[("state", "silent")], count(|client| !client.is_connected() && !client.is_out())),
             (&[("state", "cut_off")], count(ClientStatusRecord::is_out)),
         ],
     );
-    page.gauge("outrider_locks", "Locks held by mounts", &[(&[], f64::from(status.locks))]);
+    page.gauge(
+        "outrider_locks",
+        "Cluster locks held by clients",
+        &[(&[], f64::from(status.locks))],
+    );
     page.gauge(
         "outrider_lock_waits",
-        "Requests that wait for a lock",
+        "Requests waiting for a cluster lock",
         &[(&[], f64::from(status.lock_waiters))],
     );
     let longest = waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0);
     page.gauge(
         "outrider_longest_lock_wait_seconds",
-        "For how long the first of them has waited",
+        "Age of the oldest waiting lock request",
         &[(&[], Duration::from_millis(longest.into()).as_secs_f64())],
     );
 }

@@ -1,15 +1,12 @@
-//! A pin at the leader, for a program that reads a volume in use.
+//! Root pinning: the leader keeps a root's blocks unchanged while a command reads a volume in use.
 //!
 //! # Invariants
 //!
-//! * It is only ever a help: without a leader, without room or after the leader has lost it, what
-//!   is read is read as if there had never been one.
-//! * A thread keeps the connection and asks in time, whatever the reader is doing. A connection
-//!   that breaks is made anew, as long as the pin may still be there.
-//! * That a pin holds is said by the leader's answer to a question asked just then, never by this
-//!   program's clock.
-//!
-//! What this module deliberately doesn't know: what is read.
+//! * A pin is optional. If there is no leader, no pin is available or the leader drops it, the
+//!   reader continues without one.
+//! * A background thread renews the pin, whatever the reader is doing. It reconnects for as long as
+//!   the pin's lease may still be valid.
+//! * Only the leader's reply to a new request shows that the pin holds, never the local clock.
 
 use super::connection::{Asking, Proven, leader, prove};
 use crate::volume::device::Image;
@@ -23,35 +20,35 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
-/// Leaders that are asked, one after the other, if each is about to be replaced.
-const LEADERS: u32 = 4;
-/// How long the leader may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// The connection is looked after so often.
-const LOOK: Duration = Duration::from_millis(500);
+/// Maximum number of successive leaders to try during a failover.
+const LEADERS_MAX: u32 = 4;
+/// Timeout for the leader's reply.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Keepalive and reconnect interval.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A question for the thread: whether the pin holds, with the root that is read once it is chosen.
-struct Question {
+/// A request to the renewal thread to confirm the pin. `commit` selects the root that is read.
+struct Confirmation {
     commit: Option<CommitNo>,
     to: Sender<bool>,
 }
 
-/// A pin that is held as long as this lives.
+/// A pin, held until it is dropped.
 pub(crate) struct Pinning {
     pin: Pin,
-    /// None once it is over.
-    questions: Option<Sender<Question>>,
+    /// `None` once the pin is being released.
+    confirmations: Option<Sender<Confirmation>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Pinning {
-    /// Asks the leader for a pin, if there is one that answers. The roots of the ring that are read
-    /// after this are those it is for.
+    /// Requests a pin from the leader, if one responds. The pin covers roots that are read from the
+    /// ring after this call.
     pub(crate) fn begin(image: &Image, volume: &Super) -> Option<Pinning> {
         let mut asked = None;
-        for _ in 0..LEADERS {
+        for _ in 0..LEADERS_MAX {
             let leader = leader(image, volume).ok()??;
-            // Its block would say otherwise by now if it lived.
+            // A live leader would have rewritten its quorum block by now.
             if asked.replace(leader) == Some(leader) {
                 return None;
             }
@@ -64,82 +61,86 @@ impl Pinning {
 
     fn ask(image: &Image, volume: &Super, leader: &Leader) -> Option<Pinning> {
         let leader = prove(image, volume, leader).ok()?;
-        let mut asking = connect(volume, &leader)?;
-        let pin = ask(&mut asking, PinRequest::New).ok()?.ok()?;
-        let (questions, asked) = channel();
+        let mut connection = connect(volume, &leader)?;
+        let pin = ask(&mut connection, PinRequest::New).ok()?.ok()?;
+        let (confirmations, asked) = channel();
         let now = Instant::now();
         let (volume, lease) = (*volume, Duration::from_millis(pin.lease_ms.into()));
-        let (asking, commit) = (Some(asking), None);
-        let mut holder = Holder { volume, leader, asking, pin, lease, heard: now, commit };
-        let thread = spawn(move || holder.hold(&asked));
-        Some(Pinning { pin, questions: Some(questions), thread: Some(thread) })
+        let (connection, commit) = (Some(connection), None);
+        let mut renewer =
+            Renewer { volume, leader, connection, pin, lease, renewed_at: now, commit };
+        let thread = spawn(move || renewer.hold(&asked));
+        Some(Pinning { pin, confirmations: Some(confirmations), thread: Some(thread) })
     }
 
-    /// Whether what this root leads to is kept: it was read from the ring after the pin began. No
-    /// other root's is any more.
+    /// Narrows the pin to `root`, which must have been read after the pin began. Returns whether
+    /// the root's blocks are pinned.
     pub(crate) fn choose(&mut self, root: &Root) -> bool {
         let fits = root.term() == self.pin.term && root.commit() >= self.pin.commit;
-        fits && self.question(Some(root.commit()))
+        fits && self.confirm(Some(root.commit()))
     }
 
-    /// Asks whether it has held until now.
+    /// Checks with the leader that the pin has held until now.
     pub(crate) fn holds(&mut self) -> bool {
-        self.question(None)
+        self.confirm(None)
     }
 
-    fn question(&mut self, commit: Option<CommitNo>) -> bool {
+    fn confirm(&mut self, commit: Option<CommitNo>) -> bool {
         let (to, answer) = channel();
         let asked = self
-            .questions
+            .confirmations
             .as_ref()
-            .is_some_and(|questions| questions.send(Question { commit, to }).is_ok());
+            .is_some_and(|confirmations| confirmations.send(Confirmation { commit, to }).is_ok());
         asked && answer.recv().unwrap_or(false)
     }
 }
 
 impl Drop for Pinning {
     fn drop(&mut self) {
-        self.questions = None;
+        self.confirmations = None;
         if let Some(thread) = self.thread.take() {
-            // It has nothing to say that matters any more.
+            // The thread's result no longer matters.
             let _ = thread.join();
         }
     }
 }
 
-/// What the thread has.
-struct Holder {
+/// The state of the renewal thread.
+struct Renewer {
     volume: Super,
     leader: Proven,
-    asking: Option<Asking<'static>>,
+    connection: Option<Asking<'static>>,
     pin: Pin,
     lease: Duration,
-    /// When the last question was asked that was answered well.
-    heard: Instant,
+    /// When the last successful request was sent.
+    renewed_at: Instant,
     commit: Option<CommitNo>,
 }
 
-impl Holder {
-    /// Keeps the pin until nobody has questions any more, or it is lost; then every question is
-    /// answered by silence, which is a no.
-    fn hold(&mut self, questions: &Receiver<Question>) {
+impl Renewer {
+    /// Renews the pin until the [`Pinning`] is dropped or the pin is lost. After a loss the channel
+    /// is closed, which callers read as "not held".
+    fn hold(&mut self, confirmations: &Receiver<Confirmation>) {
         loop {
-            match questions.recv_timeout(LOOK) {
-                Ok(Question { commit, to }) => {
+            match confirmations.recv_timeout(KEEPALIVE_INTERVAL) {
+                Ok(Confirmation { commit, to }) => {
                     self.commit = self.commit.or(commit);
                     let holds = self.renew_or_reconnect();
-                    // Who asked waits.
+                    // The caller is blocked on this reply.
                     let _ = to.send(holds);
                     if !holds {
                         return;
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    let is_well = self.asking.as_mut().is_some_and(|asking| asking.rest().is_ok());
-                    if !is_well {
-                        self.asking = None;
+                    let is_alive = self
+                        .connection
+                        .as_mut()
+                        .is_some_and(|connection| connection.rest().is_ok());
+                    if !is_alive {
+                        self.connection = None;
                     }
-                    if self.heard.elapsed() > self.lease / 3 && !self.renew_or_reconnect() {
+                    if self.renewed_at.elapsed() > self.lease / 3 && !self.renew_or_reconnect() {
                         return;
                     }
                 }
@@ -148,48 +149,47 @@ impl Holder {
         }
     }
 
-    /// Asks for more of the pin, over another connection if this one is gone. Whether it holds, as
-    /// far as can be found out while it may.
+    /// Renews the pin, reconnecting while its lease may still be valid. Returns whether it holds.
     fn renew_or_reconnect(&mut self) -> bool {
         loop {
             let asked_at = Instant::now();
             let (term, number) = (self.pin.term, self.pin.number);
             let request = PinRequest::Renew { term, number, commit: self.commit };
-            let answer = self.asking.as_mut().map(|asking| ask(asking, request));
+            let answer = self.connection.as_mut().map(|connection| ask(connection, request));
             match answer {
                 Some(Ok(Ok(pin))) => {
-                    self.heard = asked_at;
+                    self.renewed_at = asked_at;
                     return pin.term == term && pin.number == number;
                 }
                 Some(Ok(Err(_))) => return false,
                 Some(Err(_)) | None => {}
             }
-            if self.heard.elapsed() > self.lease {
+            if self.renewed_at.elapsed() > self.lease {
                 return false;
             }
-            self.asking = connect(&self.volume, &self.leader);
-            if self.asking.is_none() {
-                std::thread::sleep(LOOK);
+            self.connection = connect(&self.volume, &self.leader);
+            if self.connection.is_none() {
+                std::thread::sleep(KEEPALIVE_INTERVAL);
             }
         }
     }
 
     fn end(&mut self) {
         let (term, number) = (self.pin.term, self.pin.number);
-        if let Some(asking) = &mut self.asking {
-            // If it isn't heard, the pin ends with its lease.
-            let _ = ask(asking, PinRequest::End { term, number });
+        if let Some(connection) = &mut self.connection {
+            // If this request is lost, the pin expires with its lease.
+            let _ = ask(connection, PinRequest::End { term, number });
         }
     }
 }
 
-/// Connects in memory that is never given back: there are few connections in a check.
+/// Connects with leaked memory; a check makes few connections.
 fn connect(volume: &Super, leader: &Proven) -> Option<Asking<'static>> {
     Asking::connect(Box::leak(Box::default()), volume, leader).ok()
 }
 
-fn ask(asking: &mut Asking<'_>, request: PinRequest) -> Result<Result<Pin, ErrorCode>, String> {
-    asking.ask(PATIENCE, &ClientRequest::Pin(request), |answer| match answer {
+fn ask(connection: &mut Asking<'_>, request: PinRequest) -> Result<Result<Pin, ErrorCode>, String> {
+    connection.ask(LEADER_TIMEOUT, &ClientRequest::Pin(request), |answer| match answer {
         ServerAnswer::Pin(pin) => Some(*pin),
         _ => None,
     })

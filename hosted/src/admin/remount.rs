@@ -1,11 +1,9 @@
-//! `outrider mount -o remount`, as mount(8) asks for: what is mounted can be written or only read
-//! from now on.
+//! `outrider mount -o remount`: changes the flags of an existing mount, as mount(8) requests.
 //!
 //! # Invariants
 //!
-//! * A mount that was begun with `ro` is never said to be writable: its process takes no change.
-//!
-//! What this module deliberately doesn't know: how mounts are made.
+//! * A mount that was started with `ro` never gets the `rw` flag, because its process rejects
+//!   writes.
 
 use crate::failure::Failure;
 use crate::volume::device::system;
@@ -15,10 +13,11 @@ use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
 use std::path::Path;
 
-/// Whether the mount's process takes changes. One that is too old to say refuses them by itself.
-fn takes_changes(at: &Path) -> bool {
-    let mut told = [0];
-    getxattr(at, telling_xattr(at, READ_ONLY_XATTR), &mut told).is_err() || told == *b"0"
+/// Whether the mount's process accepts writes. An older version that does not report this counts as
+/// writable; it rejects writes itself if it is not.
+fn accepts_writes(at: &Path) -> bool {
+    let mut value = [0];
+    getxattr(at, telling_xattr(at, READ_ONLY_XATTR), &mut value).is_err() || value == *b"0"
 }
 
 /// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
@@ -39,9 +38,9 @@ pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
     flags.set(MountFlags::NODEV, options.nodev);
     flags.set(MountFlags::NOSUID, options.nosuid);
     flags.set(MountFlags::NOEXEC, options.noexec);
-    if !options.read_only && !takes_changes(&path) {
+    if !options.read_only && !accepts_writes(&path) {
         return Err(Failure::new(format!(
-            "{} was mounted with ro, and takes no change; unmount it, and mount it with rw",
+            "{} was mounted with ro and cannot become writable; unmount it and mount it with rw",
             at.display()
         )));
     }

@@ -1,6 +1,4 @@
-//! Asking a mount: what it tells are extended attributes that no file has.
-//!
-//! What this module deliberately doesn't know: what the names and values mean.
+//! Queries to a running mount, through its virtual extended attributes.
 
 use crate::failure::Failure;
 use crate::volume::device::system;
@@ -10,9 +8,9 @@ use outrider_hosted::sys::mountinfo::{READABLE, mounts, over, telling_xattr};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
-/// The root of the mount that this path is in.
+/// The mount point of the Outrider mount that contains `path`.
 pub(crate) fn mount_of(path: &Path) -> Result<PathBuf, Failure> {
-    let absolute = path.canonicalize().map_err(|error| system(path, "look at", &error))?;
+    let absolute = path.canonicalize().map_err(|error| system(path, "access", &error))?;
     let table = mounts().map_err(|error| system(path, "find the mount of", &error))?;
     match over(&table, &absolute).filter(|mount| mount.is_outrider()) {
         Some(mount) => Ok(mount.path.clone()),
@@ -20,17 +18,17 @@ pub(crate) fn mount_of(path: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
-/// The value of an attribute of this path itself, a symlink included.
+/// Reads an attribute of `path`, without following a symlink.
 pub(crate) fn value(path: &Path, name: &str) -> Result<Vec<u8>, Failure> {
     asked(path, name).map_err(|error| match error {
         Errno::OPNOTSUPP | Errno::NODATA if !rustix::process::geteuid().is_root() => refused(path),
         Errno::OPNOTSUPP | Errno::NODATA => foreign(path),
         Errno::PERM => refused(path),
-        error => system(path, "ask about", &error.into()),
+        error => system(path, "query", &error.into()),
     })
 }
 
-/// The same, with the error as it is.
+/// Like [`value`], but returns the raw error.
 pub(crate) fn asked(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
     match read(path, name) {
         // A mount in another pid namespace cannot see this process's capabilities. The kernel can.
@@ -50,20 +48,20 @@ fn read(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
     Ok(bytes)
 }
 
-/// The text by which the mount at this path tells of itself.
+/// Reads a text status attribute of the mount at `at`.
 pub(crate) fn text(at: &Path, name: &str) -> Result<String, Failure> {
     String::from_utf8(value(at, &telling_xattr(at, name))?).map_err(|_| senseless(at))
 }
 
-/// The mount says something that isn't understood.
+/// The error for a reply that cannot be parsed.
 pub(crate) fn senseless(path: &Path) -> Failure {
     let path = path.display();
-    Failure::new(format!("the mount of {path} answers in a way that this program doesn't know"))
+    Failure::new(format!("the mount of {path} sent a reply that this version cannot parse"))
 }
 
 fn refused(path: &Path) -> Failure {
     Failure::new(format!(
-        "the mount of {} answers that only to a privileged caller; run it as root, with all \
+        "the mount of {} allows this query only to a privileged caller; run it as root, with all \
          capabilities",
         path.display()
     ))
@@ -71,5 +69,5 @@ fn refused(path: &Path) -> Failure {
 
 fn foreign(path: &Path) -> Failure {
     let path = path.display();
-    Failure::new(format!("{path} is not in a mounted Outrider volume; name a path in its mount"))
+    Failure::new(format!("{path} is not in a mounted Outrider volume; specify a path in a mount"))
 }

@@ -1,10 +1,10 @@
-//! `outrider changes`: what any host has changed, with its paths, as it happens.
+//! `outrider changes`: a live feed of the inodes that any host has changed, with their paths.
 //!
 //! # Invariants
 //!
-//! * It goes past no place of the feed that isn't stable. So who goes on after the last line that
-//!   he has dealt with misses nothing, on whatever host, after whatever time.
-//! * It keeps nothing but its place.
+//! * The command never advances past the feed's stable position. A consumer that resumes after the
+//!   last line it processed misses nothing, on any host and after any delay.
+//! * Its only state is its position.
 
 use super::ino_path::paths;
 use super::output;
@@ -19,22 +19,22 @@ use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// How long it waits at the end of the feed, and between its pages.
+/// Poll interval at the end of the feed.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 const NO_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 
-/// Print a line of JSON for each inode that any host has changed, with its paths.
+/// Print a line of JSON, with paths, for each inode that any host has changed.
 ///
-/// An inode stands where it was changed last. Of one that is removed, its directory is told.
+/// Inodes are ordered by their last change. A removal appears as a change of the directory.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Wait for more at the end, until it is interrupted.
+    /// Wait for more changes at the end, until interrupted.
     #[arg(short, long)]
     follow: bool,
-    /// Only regular files whose data have changed.
+    /// List only regular files whose data changed.
     #[arg(long)]
     data: bool,
-    /// Begin after this place: the "at" of a line, or committed_seq of outrider statfs.
+    /// Start after this position: the "at" of a line, or committed_seq of outrider statfs.
     #[arg(long, value_name = "PLACE", value_parser = parse_last)]
     after: Option<Position>,
     /// A path in the mount.

@@ -1,17 +1,12 @@
-//! `outrider check`: reads everything and tells what is wrong.
+//! `outrider check`: verifies all metadata and reports what is corrupt.
 //!
 //! # Invariants
 //!
 //! * Nothing is written.
-//! * The status is made of the bits of fsck(8): 0 nothing is wrong, 4 errors were found and left, 8
-//!   the check could not be made, or not wholly, 16 the command line is wrong.
-//! * A volume may be in use: what is told is about one state of it, or nothing is told but that it
-//!   was too busy. If somebody leads, it is asked to keep that state as long as it is read.
-//! * Findings beyond [`FINDINGS_MAX`] are counted, and not shown.
-//! * fsck(8) at boot doesn't wait for what no crash can have damaged: it is told at once that a
-//!   volume can be used. One that can't is checked.
-//!
-//! What this module deliberately doesn't know: how anything is found.
+//! * The exit code has the bits of fsck(8): 0 clean, 4 uncorrected errors, 8 the check failed or is
+//!   incomplete, 16 usage error.
+//! * With `-a`, a volume whose newest root is valid is reported usable at once, because a crash
+//!   cannot corrupt it. Any other volume gets a full check.
 
 use super::progress::Progress;
 use super::{findings, output};
@@ -29,41 +24,42 @@ use std::path::{Path, PathBuf};
 
 const CLEAN: u8 = 0;
 const ERRORS: u8 = 4;
-/// The status of a check that could not be made, or not wholly.
-pub(super) const OPERATION: u8 = 8;
-/// Findings that are shown.
+/// Exit code of a check that failed or is incomplete.
+pub(super) const OPERATIONAL_ERROR: u8 = 8;
+/// Maximum number of findings that are stored. Further findings are only counted.
 const FINDINGS_MAX: usize = 10_000;
 
-/// Check a volume; nothing is changed.
+/// Check a volume for corruption, without changing it.
 ///
-/// Each line names one thing that is wrong, and where. The volume may be mounted: then one state of
-/// it is checked.
+/// Prints one line per finding, with its location. The volume may be mounted; one consistent state
+/// of it is then checked.
 ///
-/// Exits with 0 if nothing is wrong, 4 if errors were found, 8 if the check could not be made or
-/// not wholly, 12 if both, and 16 if the command line is wrong, as fsck(8) says.
+/// Exit codes follow fsck(8): 0 clean, 4 errors found, 8 check failed or incomplete, 12 both, 16
+/// usage error.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Repair what is wrong: not possible yet.
+    /// Repair errors (not implemented).
     #[arg(long, short = 'r', alias = "yes", short_alias = 'y', hide = true)]
     repair: bool,
-    /// For fsck(8) when a host boots: read no more than tells whether the volume can be used.
+    /// Only verify that the volume is usable, as fsck(8) does at boot.
     ///
-    /// Whatever crashes leave is whole, as of a journaled file system.
+    /// As with a journaling file system, a crash leaves the volume consistent.
     #[arg(short = 'a', short_alias = 'p', action = clap::ArgAction::Count)]
     at_boot: u8,
-    /// For fsck(8): read everything, also with -a.
+    /// Force a full check, even with -a.
     #[arg(short = 'f', short_alias = 'n', action = clap::ArgAction::Count)]
     whole: u8,
-    /// The block device, by its path, LABEL=... or UUID=..., or a file.
+    /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.repair {
-        let what = "--repair is not possible yet; check without it, and restore what is damaged";
+        let what = "--repair is not implemented; check without it, and restore corrupt files from a \
+             backup";
         return Err(Failure { status: FSCK_USAGE, what: what.to_owned() });
     }
     if options.at_boot > 0
@@ -74,38 +70,39 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         output::put(usable.as_bytes())?;
         return Ok(CLEAN);
     }
-    let examined = examine(options).map_err(|failure| Failure { status: OPERATION, ..failure })?;
-    report(options, &examined)?;
-    let check = &examined.check;
+    let checked = check_volume(options)
+        .map_err(|failure| Failure { status: OPERATIONAL_ERROR, ..failure })?;
+    report(options, &checked)?;
+    let check = &checked.check;
     let errors = if check.counts().findings == 0 { CLEAN } else { ERRORS };
-    Ok(if check.limit().is_some() { errors | OPERATION } else { errors })
+    Ok(if check.limit().is_some() { errors | OPERATIONAL_ERROR } else { errors })
 }
 
-/// Says that a volume can be used, if its newest root is there.
+/// Returns the message for a usable volume. Fails if the newest confirmed root is missing.
 fn usable(device: &Path) -> Result<String, Failure> {
     let image = Image::open(device)?;
     let found = image.volume()?;
     let volume = Volume { image, found };
     let (commit, name) = (volume.confirmed_root()?.commit(), volume.image.name());
-    Ok(format!("{name} can be used, from commit {commit} on; outrider check reads all of it\n"))
+    Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }
 
-/// A check that was made.
-struct Examined {
+/// The result of a check.
+struct Checked {
     check: Check<'static>,
     findings: Vec<Finding>,
-    /// The leader has kept what was checked until the end.
+    /// The leader kept the checked state pinned until the end.
     pinned: bool,
-    /// Entries of journals that hold what its root lacks; none if that can't be read.
+    /// The number of journal entries that the checked root lacks; `None` if they are unreadable.
     unreplayed: Option<u64>,
 }
 
-fn examine(options: &Options) -> Result<Examined, Failure> {
+fn check_volume(options: &Options) -> Result<Checked, Failure> {
     let image = Image::open(&options.device)?;
     let volume = image.volume_or_spare()?;
     let mut check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
-    // Before the ring is read, in each attempt.
+    // Each attempt takes its pin before it reads the root ring.
     let (mut pin, mut chosen) = (Pinning::begin(&image, &volume), false);
     let (mut taken, mut progress) = (true, Progress::new());
     while taken && !check.is_done() {
@@ -113,12 +110,12 @@ fn examine(options: &Options) -> Result<Examined, Failure> {
         drive(&mut check, &options.device, Access::ReadOnly, |check| {
             progress.show(|| {
                 let Counts { runs, items, inodes, .. } = check.counts();
-                format!("so far {runs} runs with {items} items, and {inodes} inodes")
+                format!("checked {runs} runs, {items} items, {inodes} inodes")
             });
             if attempt != check.attempt() {
                 attempt = check.attempt();
                 findings.clear();
-                // The first is over before the next begins.
+                // Release the old pin before requesting a new one.
                 drop(pin.take());
                 (pin, chosen) = (Pinning::begin(&image, &volume), false);
             }
@@ -144,22 +141,22 @@ fn examine(options: &Options) -> Result<Examined, Failure> {
     let name = image.name();
     if check.is_busy() {
         return Err(Failure::new(format!(
-            "{name} is too busy: it was changed under each of {ATTEMPTS} checks; \
-             try again when less is written"
+            "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \
+             lower write load"
         )));
     }
     if !check.is_done() {
-        return Err(Failure::new(format!("the check of {name} did not end")));
+        return Err(Failure::new(format!("the check of {name} did not complete")));
     }
     let volume = Volume { image, found: volume };
     let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(Pinning::holds);
-    Ok(Examined { check, findings, pinned, unreplayed })
+    Ok(Checked { check, findings, pinned, unreplayed })
 }
 
-/// What there is of everything, for JSON.
+/// The object counts, as JSON.
 fn counts(check: &Check<'_>) -> Value {
     let counts = check.counts();
     let blocks: Map<String, Value> = (Holder::ALL.iter().zip(counts.blocks))
@@ -179,8 +176,8 @@ fn counts(check: &Check<'_>) -> Value {
     })
 }
 
-fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
-    let (check, found) = (&examined.check, &examined.findings);
+fn report(options: &Options, checked: &Checked) -> Result<(), Failure> {
+    let (check, found) = (&checked.check, &checked.findings);
     let total = check.counts().findings;
     if options.json {
         let value = json!({
@@ -188,8 +185,8 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
             "clean": total == 0 && check.limit().is_none(),
             "commit": check.root().map(|root| root.commit().0),
             "attempts": check.attempt(),
-            "pinned": examined.pinned,
-            "entries_unreplayed": examined.unreplayed,
+            "pinned": checked.pinned,
+            "entries_unreplayed": checked.unreplayed,
             "items_compared": check.are_items_compared(),
             "limit": check.limit().map(findings::limit),
             "findings_total": total,
@@ -204,16 +201,15 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
         text += &format!("{} more findings are not shown\n", total - found.len() as u64);
     }
     if !check.are_items_compared() {
-        text += "what files and directories have in common was not checked: \
-                 not all items could be read\n";
+        text += "cross-checks between items were skipped: some items are unreadable\n";
     }
     if let Some(limit) = check.limit() {
-        text += &beyond(limit);
+        text += &skipped_checks(limit);
     }
-    if let Some(entries @ 1..) = examined.unreplayed {
+    if let Some(entries @ 1..) = checked.unreplayed {
         text += &format!(
-            "{entries} entries of journals are not replayed yet: their mounts, or the next server, \
-             see to that\n"
+            "{entries} journal entries are not replayed yet; their clients or the next leader will \
+             commit them\n"
         );
     }
     text += &match total {
@@ -227,17 +223,17 @@ fn report(options: &Options, examined: &Examined) -> Result<(), Failure> {
             counts.nodes,
             counts.blocks[Holder::Free as usize]
         ),
-        errors => format!("{name} has {errors} errors, which were left as they are\n"),
+        errors => format!("{name} has {errors} errors; none were repaired\n"),
     };
     output::put(text.as_bytes())
 }
 
-/// What was not checked because there is too much of it.
-fn beyond(limit: Limit) -> String {
+/// Describes the checks that were skipped because `limit` was exceeded.
+fn skipped_checks(limit: Limit) -> String {
     let what = match limit {
-        Limit::Runs => "items and lost blocks were not checked",
-        Limit::Clients | Limit::Numbers => "what is lent to clients was not checked wholly",
-        Limit::Directories => "whether the root directory leads to all was not checked",
+        Limit::Runs => "items and leaked blocks were not checked",
+        Limit::Clients | Limit::Numbers => "client loans were not fully checked",
+        Limit::Directories => "reachability from the root directory was not checked",
     };
-    format!("there are more {} than memory was taken for: {what}\n", findings::limit(limit))
+    format!("too many {} for the check's memory: {what}\n", findings::limit(limit))
 }

@@ -1,4 +1,4 @@
-//! `outrider counters`: what a mount has done.
+//! `outrider counters`: a mount's event counters.
 
 use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, text};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-/// Show what a mount has done since it began: a name and a number in each line.
+/// Show a mount's event counters, one name and value per line.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -22,9 +22,9 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let at = mount_of(&options.path)?;
-    let told = text(&at, COUNTERS_XATTR)?;
+    let lines = text(&at, COUNTERS_XATTR)?;
     let mut counters = BTreeMap::new();
-    for line in told.lines() {
+    for line in lines.lines() {
         let (name, value) = line.split_once(' ').ok_or_else(|| senseless(&at))?;
         let value: u64 = value.parse().map_err(|_| senseless(&at))?;
         counters.insert(name, value);

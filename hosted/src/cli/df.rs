@@ -1,6 +1,4 @@
-//! `outrider df`: how full a volume is, as a mount or the leader says.
-//!
-//! What this module deliberately doesn't know: what is kept back, and for what.
+//! `outrider df`: the space usage of a volume, from a mount or from the leader.
 
 use super::output;
 use crate::admin::connection::{self, Asking, Target};
@@ -14,13 +12,13 @@ use outrider_hosted::sys::escape::plain;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Show how full a volume is.
+/// Show a volume's used and free space.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// A path in a mount, or the block device or file of a volume that is served.
+    /// A path in a mount, or the block device or image file of a volume with a running server.
     pub(super) path: PathBuf,
 }
 
@@ -29,14 +27,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let space = match &target.mounted {
         Some(path) => {
             let found = rustix::fs::statvfs(path);
-            let found = found.map_err(|error| system(path, "ask", &error.into()))?;
+            let found = found.map_err(|error| system(path, "query", &error.into()))?;
             let scale = |blocks: u64| {
                 u64::try_from(u128::from(blocks) * u128::from(found.f_frsize) / BLOCK_BYTES as u128)
                     .unwrap_or(u64::MAX)
             };
             (scale(found.f_blocks), scale(found.f_bfree))
         }
-        None => served(&target)?,
+        None => query_leader(&target)?,
     };
     let (blocks, free) = space;
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
@@ -61,13 +59,13 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     output::put(line.as_bytes())
 }
 
-/// Blocks of a volume and those that are free, as its leader says.
-fn served(target: &Target) -> Result<(u64, u64), Failure> {
+/// Queries the leader for the volume's total and free blocks.
+fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
     let image = Image::open(&target.device)?;
     let volume = image.volume()?;
     let name = image.name();
     let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
-        Failure::new(format!("no server listens for {name}; start one with outrider server"))
+        Failure::new(format!("no server is running for {name}; start one with outrider server"))
     })?;
     let mut memory = Passing::default();
     let asked = connection::prove(&image, &volume, &leader)
@@ -75,7 +73,7 @@ fn served(target: &Target) -> Result<(u64, u64), Failure> {
         .and_then(|mut asking| asking.space());
     let space = asked.map_err(|why| {
         let at = leader.endpoint;
-        Failure::new(format!("the leader of {name} at {at} can't be asked: {why}"))
+        Failure::new(format!("cannot query the leader of {name} at {at}: {why}"))
     })?;
     Ok((space.blocks, space.blocks_free))
 }

@@ -1,11 +1,10 @@
-//! What a check has found, in words and as JSON.
+//! Check findings, as text and as JSON.
 //!
 //! # Invariants
 //!
-//! * A finding is one line: its stable name, where it is, what is wrong there, and what that means.
-//! * The JSON is that of `docs/reference/check.md`.
-//!
-//! What this module deliberately doesn't know: how anything is found.
+//! * A finding is one line: its stable name, its location, its description and the kind of
+//!   corruption.
+//! * The JSON form is documented in `docs/reference/json.md`.
 
 use super::print::items::name;
 use crate::volume::device::corruption;
@@ -14,60 +13,60 @@ use outrider_core::format::key::{ItemKey, Key};
 use outrider_hal::IoError;
 use serde_json::{Value, json};
 
-/// What a finding of this name means.
+/// The description of a finding.
 pub(super) const fn meaning(id: Id) -> &'static str {
     match id {
-        Id::Super => "the super block is damaged, or is not that of the spare",
-        Id::Spare => "the spare super block is damaged, or is not that of the first",
-        Id::Quorum => "a voter's block is damaged",
-        Id::Ring => "a root is damaged; the newest whole one counts",
-        Id::Root => "there is no valid root, or only one from before a commit that was confirmed",
-        Id::Node => "a node of a tree is damaged, and all below it is lost",
-        Id::Record => "a record of a tree says nothing that can be",
-        Id::FreeTrees => "these blocks are free in one of the two free trees only",
-        Id::FreeBlocks => "the root says another number of free blocks than there are",
-        Id::Levels => "the root says another number of runs in a level than there are",
-        Id::LevelOrder => "runs overlap of which none is the newer",
-        Id::Next => "a number is in use that the root says was never given out",
-        Id::Number => "a number was given out twice",
-        Id::Client => "something belongs to a client of which there is no record",
+        Id::Super => "the super block is corrupt or does not match the spare",
+        Id::Spare => "the spare super block is corrupt or does not match the primary",
+        Id::Quorum => "a quorum block is corrupt",
+        Id::Ring => "a root is corrupt; the newest valid root is used",
+        Id::Root => "there is no valid root, or the newest is older than a confirmed commit",
+        Id::Node => "a tree node is corrupt, and its subtree is lost",
+        Id::Record => "a tree record is malformed",
+        Id::FreeTrees => "these blocks are in only one of the two free trees",
+        Id::FreeBlocks => "the root's count of free blocks is wrong",
+        Id::Levels => "the root's count of runs in a level is wrong",
+        Id::LevelOrder => "runs of the same age overlap",
+        Id::Next => "a number is in use that the root has not allocated",
+        Id::Number => "a number was allocated twice",
+        Id::Client => "a record belongs to an unknown client",
         Id::OpenSeq => "a client has too many or too few open transactions",
-        Id::Answer => "the answers kept for a client are not those its record speaks of",
-        Id::Lists => "the lists of a client's loans don't follow each other",
-        Id::Manifest => "a run holds other items than the manifest says",
-        Id::RunItems => "items of a run are damaged or out of order",
-        Id::RunIndex => "the index of a run is damaged, or leads elsewhere",
-        Id::RunFilter => "the filter of a run is damaged, or denies an item that is there",
-        Id::Item => "an item says nothing that can be",
-        Id::Double => "these blocks are in two places",
-        Id::Leak => "these blocks belong to nobody",
+        Id::Answer => "a client's stored replies do not match its record",
+        Id::Lists => "a client's loan lists are out of sequence",
+        Id::Manifest => "a run's items do not match the manifest",
+        Id::RunItems => "a run's items are corrupt or out of order",
+        Id::RunIndex => "a run's index is corrupt or does not match its items",
+        Id::RunFilter => "a run's filter is corrupt or excludes an existing item",
+        Id::Item => "an item is malformed",
+        Id::Double => "these blocks have two owners",
+        Id::Leak => "these blocks have no owner",
         Id::RootDirectory => "there is no root directory",
-        Id::InodeNone => "there are items of an inode that isn't there",
-        Id::InodeKind => "an inode of this type can't have such an item",
-        Id::InodeSize => "what can have no data has a size",
-        Id::MetaIndex => "the index by metadata change and the inode disagree",
-        Id::DataIndex => "the index by data change and the file disagree",
-        Id::Orphan => "the index of orphans and the inode disagree on whether it has names",
+        Id::InodeNone => "items belong to a missing inode",
+        Id::InodeKind => "this item is invalid for the inode's type",
+        Id::InodeSize => "a pipe, socket or device has a size",
+        Id::MetaIndex => "the metadata change index does not match the inode",
+        Id::DataIndex => "the data change index does not match the file",
+        Id::Orphan => "the orphan index does not match the inode's link count",
         Id::LinkCount => "the link count is wrong",
-        Id::Parent => "a directory has another number of names than it must have",
-        Id::DirLoop => "the way up from this directory leads in a ring",
+        Id::Parent => "a directory has the wrong number of names",
+        Id::DirLoop => "this directory is in a cycle",
         Id::DirRemoved => "a removed directory has entries",
         Id::DirSize => "the directory's size is not the sum of its names' lengths",
-        Id::DirPos => "an entry has a position that was never given out",
-        Id::DirentTwin => "the entry by name and the one by position disagree, or one is missing",
-        Id::Backref => "the entry and the link back to it disagree, or one is missing",
-        Id::DirentHash => "the entry can't be found by its name: the hash is another one's",
+        Id::DirPos => "an entry has a position that was never allocated",
+        Id::DirentTwin => "the entry's by-name and by-position items differ, or one is missing",
+        Id::Backref => "the entry and its back reference differ, or one is missing",
+        Id::DirentHash => "the entry's hash does not match its name",
         Id::DirentName => "the directory has two entries of this name",
-        Id::DirentKind => "the entry says another type than the inode has",
-        Id::XattrParts => "parts of an extended attribute are missing or too many",
-        Id::XattrHash => "the attribute can't be found by its name: the hash is another one's",
+        Id::DirentKind => "the entry's type does not match the inode",
+        Id::XattrParts => "an extended attribute has missing or surplus parts",
+        Id::XattrHash => "the attribute's hash does not match its name",
         Id::XattrName => "the inode has two attributes of this name",
-        Id::XattrNumber => "an attribute has a number that was never given out",
-        Id::Symlink => "the target has another length than the symlink says",
+        Id::XattrNumber => "an attribute has a number that was never allocated",
+        Id::Symlink => "the target's length does not match the symlink's size",
         Id::ExtentOrder => "extents of the file overlap",
-        Id::ExtentEnd => "the file has data behind its end",
-        Id::FileBlocks => "the file says another number of blocks than it has",
-        Id::Unnamed => "entries or indices disagree in more places than could be found out",
+        Id::ExtentEnd => "the file has data past EOF",
+        Id::FileBlocks => "the file's block count does not match its extents",
+        Id::Unnamed => "entries or indices have too many differences to list",
     }
 }
 
@@ -80,10 +79,10 @@ const fn wrong(wrong: &Wrong) -> &'static str {
     }
 }
 
-/// What an item is, for people.
+/// Describes the item with this key.
 fn item(key: &Key) -> String {
     match ItemKey::parse(key) {
-        Err(_) => "no item's key".to_owned(),
+        Err(_) => "invalid key".to_owned(),
         Ok(ItemKey::Inode(ino) | ItemKey::Orphan(ino)) => format!("inode {ino}"),
         Ok(
             ItemKey::MetaSeq { ino, .. }
@@ -101,7 +100,7 @@ fn item(key: &Key) -> String {
     }
 }
 
-/// One line.
+/// A finding as a line of text.
 pub(super) fn line(finding: &Finding) -> String {
     let (id, at) = (finding.id, finding.blkno);
     let mut place = match finding.blocks {
@@ -113,13 +112,13 @@ pub(super) fn line(finding: &Finding) -> String {
         place += &format!(" {} item {key}", item(key));
     }
     let what = match &finding.wrong {
-        Wrong::Count { says, is } => format!("{says}, not {is}"),
+        Wrong::Count { says, is } => format!("found {says}, expected {is}"),
         other => wrong(other).to_owned(),
     };
     format!("{}{place}: {}: {what}\n", id.name(), meaning(id))
 }
 
-/// The same as JSON.
+/// A finding as JSON.
 pub(super) fn value(finding: &Finding) -> Value {
     let counted = match finding.wrong {
         Wrong::Count { says, is } => Some((says, is)),
@@ -138,7 +137,7 @@ pub(super) fn value(finding: &Finding) -> Value {
     })
 }
 
-/// What there was too much of.
+/// The name of an exceeded limit.
 pub(super) const fn limit(limit: Limit) -> &'static str {
     match limit {
         Limit::Runs => "runs",

@@ -13,16 +13,16 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-/// Times that a path is looked for anew, because a directory on the way to it has gone meanwhile.
+/// Maximum attempts to resolve a path whose ancestors are being removed concurrently.
 const TRIES: u32 = 10;
 
-/// Print all paths of an inode, from the root of the volume.
+/// Print all paths of an inode, relative to the volume's root.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The number of the inode.
+    /// The inode number.
     ino: u64,
     /// A path in the mount.
     path: PathBuf,
@@ -33,14 +33,16 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let paths = paths(&at, Ino(ino))?;
     if paths.is_empty() {
         let at = at.display();
-        return Err(Failure::new(format!("no name in {at} leads to inode {ino}; it may be gone")));
+        return Err(Failure::new(format!(
+            "inode {ino} has no path in {at}; it may have been deleted"
+        )));
     }
     if options.json {
         let shown: Vec<_> = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
         return output::show(&json!({ "ino": ino, "paths": shown }), true);
     }
     for mut path in paths {
-        // A program needs the name as it is.
+        // Escape only for a terminal: a program needs the exact bytes.
         if std::io::stdout().is_terminal() {
             path = plain(String::from_utf8_lossy(&path)).into_bytes();
         }
@@ -50,7 +52,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All paths of an inode in the mount at this place.
+/// All paths of an inode in the mount at `at`.
 pub(super) fn paths(at: &std::path::Path, ino: Ino) -> Result<Vec<Vec<u8>>, Failure> {
     let mut paths = Vec::new();
     let mut from = Some(Link::FIRST);
@@ -64,7 +66,7 @@ pub(super) fn paths(at: &std::path::Path, ino: Ino) -> Result<Vec<Vec<u8>>, Fail
     Ok(paths)
 }
 
-/// The first path from this link on, if there is one.
+/// The first path whose link is at or after `from`.
 fn path_from(at: &std::path::Path, ino: Ino, from: Link) -> Result<Option<Vec<u8>>, Failure> {
     let name = path_xattr(ino, from);
     for _ in 0..TRIES {
@@ -77,5 +79,5 @@ fn path_from(at: &std::path::Path, ino: Ino, from: Link) -> Result<Option<Vec<u8
     }
     let at = at.display();
     let ino = ino.0;
-    Err(Failure::new(format!("directories above inode {ino} in {at} go all the time; try again")))
+    Err(Failure::new(format!("the ancestors of inode {ino} in {at} keep being removed; try again")))
 }

@@ -1,5 +1,4 @@
-//! `outrider locks`: the cluster locks that a mount has, and the locks of files that programs hold
-//! through it, or on any host.
+//! `outrider locks`: a mount's cluster locks, and the flock and fcntl locks of applications.
 
 mod holders;
 
@@ -11,27 +10,25 @@ use outrider_hosted::mount::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-/// Show the cluster locks that a mount has, or waits for.
+/// Show the cluster locks that a mount holds or waits for.
 ///
-/// A line for each: what it covers and from which number on, how it is held, how it was asked for,
-/// how a revoke under way leaves it, how many operations read, write and only write under it, and
-/// how many wait for it.
+/// Each line has the lock's kind, the first number it covers, the held mode, the requested mode,
+/// the target mode of a pending revocation, and the numbers of reading, writing, write-only and
+/// waiting operations.
 ///
-/// With --files, the locks by flock and fcntl that programs of this host hold: the inode's number,
-/// which outrider ino-path turns into a path, the call, the kind, the first and the last byte, and
-/// the process.
+/// With --files, each line is a flock or fcntl lock held on this host: inode number (see outrider
+/// ino-path), call, kind, first byte, last byte and pid.
 ///
-/// With --holders, who holds such locks of the file PATH and who waits for one, on all hosts: the
-/// host, the mount and the process of each.
+/// With --holders, each line is a holder or waiter of such a lock on the file PATH, on any host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Show the locks of files that programs of this host hold.
+    /// Show the flock and fcntl locks held on this host.
     #[arg(long)]
     files: bool,
-    /// Show the hosts and processes that have locked this file, or wait to.
+    /// Show the hosts and processes that hold or wait for locks on this file.
     #[arg(long, conflicts_with = "files")]
     holders: bool,
     /// A path in the mount.
@@ -49,17 +46,17 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         false => (LOCKS_XATTR, show_lock, "locks"),
     };
     loop {
-        let told = text(&at, &format!("{list}{skip}"))?;
-        if told.is_empty() {
+        let lines = text(&at, &format!("{list}{skip}"))?;
+        if lines.is_empty() {
             break;
         }
-        skip += told.lines().count();
+        skip += lines.lines().count();
         if options.json {
-            for line in told.lines() {
+            for line in lines.lines() {
                 all.push(show(line).ok_or_else(|| senseless(&at))?);
             }
         } else {
-            output::put(told.as_bytes())?;
+            output::put(lines.as_bytes())?;
         }
     }
     if options.json { output::show(&json!({ name: all }), true) } else { Ok(()) }

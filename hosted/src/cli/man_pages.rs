@@ -1,4 +1,4 @@
-//! `outrider completions` and `outrider man`: what is made from the commands' own descriptions.
+//! `outrider completions` and `outrider man`: files generated from the command definitions.
 
 use super::Program;
 use crate::failure::Failure;

@@ -9,28 +9,28 @@ use outrider_hosted::mount::metrics_address;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Show what a volume and a mount do, as Prometheus reads it.
+/// Show the metrics of a volume and a mount in Prometheus' text format.
 ///
-/// For a path in a mount: what that mount has done, and how long it took; for a device, and for a
-/// path too: what the leader says of the volume. Without --listen it is printed once, as the node
-/// exporter's textfile collector takes it.
+/// Prints the leader's metrics of the volume and, for a path in a mount, that mount's counters and
+/// latencies. Without --listen they are printed once, as for the node exporter's textfile
+/// collector.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Serve it at http://ADDRESS:PORT/metrics, until interrupted. A port alone is one of this host
-    /// that no other reaches.
+    /// Serve the metrics at http://ADDRESS:PORT/metrics until interrupted. A port alone listens on
+    /// 127.0.0.1.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// A path in a mount, or the block device or file of a volume.
+    /// A path in a mount, or the block device or image file of a volume.
     pub(super) path: PathBuf,
 }
 
 pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    metrics_address(text).ok_or_else(|| "give an address and a port, or a port".to_owned())
+    metrics_address(text).ok_or_else(|| "expected ADDRESS:PORT or PORT".to_owned())
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(at) = options.listen else { return output::put(&collect(&options.path)?) };
-    // What can't be told of now is no page to serve.
+    // Fail at startup if the metrics cannot be collected.
     collect(&options.path)?;
     metrics_http::run(&metrics_http::listen(at)?, || collect(&options.path));
     Ok(())

@@ -1,10 +1,4 @@
-//! `outrider mkfs`: makes a volume.
-//!
-//! # Invariants
-//!
-//! * Nothing is written, and no file made, before everything that can be refused was looked at.
-//! * A device that holds anything is refused, unless told otherwise; one whose volume a server
-//!   uses, unless told so twice.
+//! `outrider mkfs`: creates a volume.
 
 use crate::failure::{Failure, USAGE};
 use crate::size;
@@ -31,47 +25,45 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use uuid::{Builder, Uuid};
 
-/// Make a volume on a block device or in a file.
+/// Create a volume on a block device or in a file.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Make it even if the device holds something, which is lost then; given twice, even if that is
-    /// a volume whose server is running. That server then ends, and its mounts fail.
+    /// Overwrite existing data on the device. Given twice, also overwrite a volume whose server is
+    /// running; that server then exits, and its clients fail.
     #[arg(short, action = ArgAction::Count)]
     force: u8,
-    /// A voter: its slot (0 to 6), and the address and TCP port where it listens when it leads. May
-    /// be given several times; without any it is 0,127.0.0.1,12345.
+    /// A quorum slot: its number (0 to 6), and the address and TCP port on which its server listens
+    /// as leader. Repeat for each server. Default: 0,127.0.0.1,12345.
     #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter)]
     voters: Vec<Voter>,
-    /// A name for the volume, of at most 64 bytes.
+    /// The volume label, at most 64 bytes.
     #[arg(short = 'L', value_name = "LABEL", value_parser = parse_label)]
     label: Option<Label>,
-    /// The volume's UUID; random if not given.
+    /// The volume UUID. Default: random.
     #[arg(short = 'U', value_name = "UUID", value_parser = parse_uuid)]
     uuid: Option<Uuid>,
-    /// Make a sparse file of this size, or give the file this size: a number of bytes, or one with
-    /// K, M, G or T behind it.
+    /// Create a sparse file of this size, or resize the file: bytes, or a number with suffix K, M,
+    /// G or T.
     #[arg(short = 's', value_name = "SIZE", value_parser = size::parse)]
     size: Option<u64>,
-    /// How many mounts there may be at one time: from 1 to 4096, 64 if not given.
+    /// Maximum number of clients: 1 to 4096. Default: 64.
     ///
-    /// Each costs the server memory, whether it is there or not: about 0.22 MiB.
+    /// Each costs every server about 0.22 MiB of memory, whether or not it is mounted.
     #[arg(long, value_name = "NR", value_parser = parse_clients())]
     clients: Option<u32>,
-    /// How long the leader's lease runs, in milliseconds: from 100 to 60000, 1000 if not given.
+    /// The leader's lease in milliseconds: 100 to 60000. Default: 1000.
     ///
-    /// When the leader is killed, another leads after about twice that. A server whose host doesn't
-    /// let it run, or whose device doesn't answer, for about as long loses the lead. 200 suits a
-    /// quick device and hosts with time to spare.
+    /// Failover after a leader crash takes about two leases. A leader whose host or device stalls
+    /// for about as long loses leadership. 200 suits a fast device and lightly loaded hosts.
     #[arg(long, value_name = "MS")]
     lease_ms: Option<u32>,
-    /// How long the leader waits for a mount that it doesn't hear before it evicts it, in
-    /// milliseconds: at least 9000 more than two leases, so 11000 with the usual one; 30000 if not
-    /// given.
+    /// The recovery window in milliseconds: how long the leader waits for an unresponsive client
+    /// before it evicts it. At least two leases plus 9000. Default: 30000.
     ///
-    /// A mount that reaches no server goes on for a third of that, and then waits for one.
+    /// A client that cannot reach a server keeps working for a third of this time, then blocks.
     #[arg(long, value_name = "MS")]
     recovery_ms: Option<u32>,
-    /// The block device, by its path, LABEL=... or UUID=..., or a file.
+    /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
 }
 
@@ -89,20 +81,20 @@ fn parse_clients() -> RangedI64ValueParser<u32> {
 }
 
 pub(crate) fn parse_voter(text: &str) -> Result<Voter, String> {
-    let wrong = |what: &str| format!("{what}; give NR,ADDR,PORT as in 0,10.0.0.1,12345");
+    let wrong = |what: &str| format!("{what}; expected NR,ADDR,PORT as in 0,10.0.0.1,12345");
     let parts: Vec<&str> = text.split(',').collect();
-    let [slot, addr, port] = parts[..] else { return Err(wrong("not three parts")) };
+    let [slot, addr, port] = parts[..] else { return Err(wrong("wrong number of fields")) };
     let slot: usize = slot.parse().map_err(|_| wrong("NR is not a number"))?;
     if slot >= SLOTS {
-        return Err(wrong("NR is at most 6"));
+        return Err(wrong("NR must be at most 6"));
     }
     let addr: IpAddr = addr.parse().map_err(|_| wrong("ADDR is not an IP address"))?;
     if addr.is_unspecified() || addr.is_multicast() {
-        return Err(wrong("nobody can connect to this ADDR"));
+        return Err(wrong("clients cannot connect to this ADDR"));
     }
     let port: u16 = port.parse().map_err(|_| wrong("PORT is not a number up to 65535"))?;
     if port == 0 {
-        return Err(wrong("PORT is at least 1"));
+        return Err(wrong("PORT must be at least 1"));
     }
     Ok(Voter { slot, endpoint: SocketAddr::new(addr, port).into() })
 }
@@ -110,17 +102,17 @@ pub(crate) fn parse_voter(text: &str) -> Result<Voter, String> {
 pub(crate) fn parse_label(text: &str) -> Result<Label, String> {
     let mut label = [0; 64];
     if text.len() > label.len() {
-        return Err(format!("it has {} bytes, at most 64 fit", text.len()));
+        return Err(format!("the label has {} bytes; the maximum is 64", text.len()));
     }
     if text.contains('\0') {
-        return Err("it has a NUL byte".to_owned());
+        return Err("the label contains a NUL byte".to_owned());
     }
     label[..text.len()].copy_from_slice(text.as_bytes());
     Ok(Label(label))
 }
 
 fn parse_uuid(text: &str) -> Result<Uuid, String> {
-    let wrong = "give 32 hexadecimal digits, as in 01234567-89ab-cdef-0123-456789abcdef";
+    let wrong = "expected 32 hexadecimal digits, as in 01234567-89ab-cdef-0123-456789abcdef";
     // The lengths exclude the braced and URN forms.
     let uuid = Uuid::try_parse(text).ok().filter(|_| [32, 36].contains(&text.len()));
     uuid.ok_or_else(|| wrong.to_owned())
@@ -134,17 +126,17 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let exists = found.is_ok();
     match (&found, options.size) {
         (Err(error), _) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(system(path, "look at", error));
+            return Err(system(path, "access", error));
         }
         (Err(_), None) => {
             let instead = match path.parent() == Some(Path::new("/dev")) {
-                true => "lsblk lists the devices that do",
-                false => "-s SIZE makes a file of that size",
+                true => "lsblk lists the block devices",
+                false => "-s SIZE creates a file of that size",
             };
             return Err(Failure::new(format!("{name} does not exist; {instead}")));
         }
         (Ok(found), Some(_)) if !found.is_file() => {
-            let what = format!("{name} is no file, and keeps its size; leave -s out");
+            let what = format!("{name} is not a regular file and cannot be resized; omit -s");
             return Err(Failure::new(what));
         }
         (Err(_) | Ok(_), Some(bytes)) => check_size(bytes, "SIZE")?,
@@ -160,13 +152,13 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
     }
     if options.force < 2 {
-        refuse_one_in_use(path)?;
+        refuse_if_in_use(path)?;
     }
     if options.size.is_some()
         && let Err(error) = file.set_len(bytes)
     {
         if !exists {
-            // What was made a moment ago is of no use to anybody.
+            // Remove the file that this command just created.
             let _ = std::fs::remove_file(path);
         }
         return Err(system(path, "resize", &error));
@@ -176,16 +168,16 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     make(options, identity)
 }
 
-/// A volume that servers use is nobody's to make anew, and they may run on other hosts.
-fn refuse_one_in_use(path: &Path) -> Result<(), Failure> {
-    // Without the page cache, which may show what stood there before.
+/// Refuses to overwrite a volume whose server is running on any host.
+fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
+    // Reopen for direct I/O: the page cache may be stale.
     let image = Image::open(path)?;
     let Ok(volume) = image.volume_or_spare() else { return Ok(()) };
     match in_use::running_server(&image, &volume)? {
         None => Ok(()),
         Some(slot) => Err(Failure::new(format!(
-            "{} holds a volume in use: the server of slot {slot} is running, here or on another \
-             host; stop it first (-ff makes a new volume all the same)",
+            "{} holds a volume in use: the server of slot {slot} is running, on this or another \
+             host; stop it first (-ff overwrites the volume anyway)",
             path.display()
         ))),
     }
@@ -202,7 +194,7 @@ fn check_size(bytes: u64, what: &str) -> Result<(), Failure> {
     )))
 }
 
-/// The voters by slot; one, if none is given.
+/// The servers' endpoints by slot. The default is one server on the loopback address.
 pub(crate) fn voters(given: &[Voter]) -> Result<[Option<Endpoint>; SLOTS], Failure> {
     let mut voters = [None; SLOTS];
     for voter in given {
@@ -215,8 +207,7 @@ pub(crate) fn voters(given: &[Voter]) -> Result<[Option<Endpoint>; SLOTS], Failu
         if let Some(other) = given[..at].iter().find(|other| other.endpoint == voter.endpoint) {
             let (slots, both) = ([other.slot, voter.slot], voter.endpoint);
             let what = format!(
-                "slots {} and {} both have {both}; give each server an address or a port of its \
-                 own",
+                "slots {} and {} both have {both}; each server needs its own address or port",
                 slots[0], slots[1]
             );
             return Err(Failure { status: USAGE, what });
@@ -228,7 +219,7 @@ pub(crate) fn voters(given: &[Voter]) -> Result<[Option<Endpoint>; SLOTS], Failu
     Ok(voters)
 }
 
-/// What binds all nodes of the volume.
+/// The limits that apply to all nodes of the volume.
 fn limits(options: &Options) -> Result<ClusterLimits, Failure> {
     let standard = options.clients.map_or_else(ClusterLimits::standard, ClusterLimits::for_clients);
     let lease_ms = options.lease_ms.unwrap_or(standard.lease_ms.get());
@@ -238,18 +229,19 @@ fn limits(options: &Options) -> Result<ClusterLimits, Failure> {
     Ok(ClusterLimits { lease_ms, recovery_ms, ..standard })
 }
 
-/// Whether these go together.
+/// Validates a lease and a recovery window.
 pub(crate) fn check_times(lease_ms: u32, recovery_ms: u32) -> Result<(), Failure> {
     let wrong = |what: String| Err(Failure { status: USAGE, what });
     if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
         return wrong(format!(
-            "--lease-ms is from {LEASE_MS_MIN} to {LEASE_MS_MAX}, not {lease_ms}"
+            "--lease-ms must be from {LEASE_MS_MIN} to {LEASE_MS_MAX}, not {lease_ms}"
         ));
     }
     let least = recovery_ms_min(lease_ms);
     if recovery_ms < least {
         return wrong(format!(
-            "--recovery-ms is at least {least} with a lease of {lease_ms} ms, not {recovery_ms}"
+            "--recovery-ms must be at least {least} with a lease of {lease_ms} ms, not \
+             {recovery_ms}"
         ));
     }
     Ok(())
@@ -301,8 +293,9 @@ fn make(options: &Options, identity: Identity) -> Result<(), Failure> {
     let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let now = Time { sec, nsec: since.subsec_nanos() };
     let recipe = Recipe { identity, now };
-    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?
-        .map_err(|what| Failure::new(format!("no volume can be so ({})", corruption(what))))?;
+    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
+        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
+    })?;
     let mut outcome = None;
     drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
         outcome = mkfs.poll_outcome().or(outcome);
@@ -313,15 +306,15 @@ fn make(options: &Options, identity: Identity) -> Result<(), Failure> {
             let bytes = size::show(blocks * BLOCK_BYTES as u64);
             let mut lines = format!("{name}: volume {uuid} of {bytes} ({blocks} blocks)\n");
             if options.voters.is_empty() {
-                lines += "Only this host will reach its server, at 127.0.0.1:12345; for others \
-                          make it with -Q 0,ADDR,PORT\n";
+                lines += "Only this host can reach its server, at 127.0.0.1:12345; for other hosts, \
+                     create it with -Q 0,ADDR,PORT\n";
             }
             super::output::put(lines.as_bytes())
         }
         Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}, which holds no volume now; \
-             see the system's log, and make it again"
+            "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
+             then run mkfs again"
         ))),
-        Some(Err(_)) | None => Err(Failure::new(format!("no volume could be made on {name}"))),
+        Some(Err(_)) | None => Err(Failure::new(format!("cannot create a volume on {name}"))),
     }
 }

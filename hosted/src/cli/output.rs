@@ -1,10 +1,10 @@
-//! Reports: one value, shown as JSON or as indented text.
+//! Report output, as JSON or as indented text.
 //!
 //! # Invariants
 //!
-//! * Both are made from the same value, so neither says what the other doesn't.
-//! * What is put out is text, whatever names are in it.
-//! * A reader that goes away early ends the program quietly.
+//! * Both forms are rendered from one value, so they have the same content.
+//! * Control characters are escaped, except by [`put_verbatim`].
+//! * A closed pipe on standard output is not an error.
 
 use crate::failure::Failure;
 use outrider_hosted::sys::escape::{plain, plain_lines};
@@ -18,13 +18,13 @@ pub(crate) fn put(lines: &[u8]) -> Result<(), Failure> {
     put_verbatim(plain_lines(&String::from_utf8_lossy(lines)).as_bytes())
 }
 
-/// Waits for so long, and says whether somebody still reads standard output.
+/// Waits for `pause`, and returns whether standard output is still open.
 pub(crate) fn is_read_after(pause: &Timespec) -> bool {
     let out = std::io::stdout();
     !matches!(poll(&mut [PollFd::new(&out, PollFlags::empty())], Some(pause)), Ok(1..))
 }
 
-/// Writes to standard output what a program is to read, or a terminal to obey.
+/// Writes unescaped bytes to standard output: data for a program, or terminal control sequences.
 pub(crate) fn put_verbatim(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -35,7 +35,7 @@ pub(crate) fn put_verbatim(bytes: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Shows a report.
+/// Prints a report.
 pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
     let mut text = String::new();
     if json {
@@ -46,7 +46,7 @@ pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
     put(text.as_bytes())
 }
 
-/// Rows, their cells below each other.
+/// Appends rows with aligned columns.
 pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |at: usize| rows.iter().filter_map(|row| Some(row.get(at)?.chars().count())).max();
@@ -57,12 +57,12 @@ pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
     }
 }
 
-/// The first row of a table.
+/// The header row of a table.
 pub(crate) fn heading<const CELLS: usize>(cells: [&str; CELLS]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
 
-/// A value in a line, without braces where there is no need for them.
+/// Formats a value on one line, without braces.
 fn inline(value: &Value) -> String {
     match value {
         Value::String(string) => plain(string),

@@ -1,10 +1,9 @@
-//! `outrider print`: shows what stands on a device.
+//! `outrider print`: dumps the metadata on a device.
 //!
 //! # Invariants
 //!
-//! * Nothing is written. What is damaged is told and not guessed at.
-//! * If somebody leads, it is asked to keep what is read as it is.
-//! * Trees are read node by node, and only as far as their keys ascend: it ends on any device.
+//! * Nothing is written. Corrupt metadata is reported, never interpreted.
+//! * If there is a leader, the state that is read is pinned.
 
 pub(super) mod items;
 pub(super) mod journal;
@@ -32,17 +31,17 @@ use outrider_core::format::root::{Root, RootBlock};
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
-/// Show what a volume holds, without mounting it.
+/// Dump a volume's metadata without mounting it.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Show it as JSON.
+    /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The block device, by its path, LABEL=... or UUID=..., or a file.
+    /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
-    /// What to show; all but items and segments if not given.
+    /// The section to show. Default: all except items and segment.
     section: Option<Section>,
-    /// For `items`: the first and the last key; for `segment`: the number of the run.
+    /// For `items`, the first and the last key; for `segment`, the run number.
     #[arg(num_args = 0..=2, value_name = "FROM TO | NR")]
     places: Vec<String>,
 }
@@ -51,23 +50,23 @@ pub(crate) struct Options {
 pub(crate) enum Section {
     /// The super block.
     Super,
-    /// The voters' quorum blocks.
+    /// The quorum blocks.
     Quorum,
     /// The ring of roots.
     Roots,
     /// The runs of the log-structured tree.
     Manifest,
-    /// The items, of each key the newest, from a key and up to one if given.
+    /// The newest item of each key, optionally from key FROM to key TO.
     Items,
-    /// One run, with all that it holds: NR.
+    /// The run number NR, with all its items.
     Segment,
     /// Free, freed, quarantined and reserved space.
     Alloc,
-    /// Mounted clients, and what is lent to them.
+    /// Clients and their preallocated space.
     Clients,
-    /// The journals of mounts, and their entries that no root has yet.
+    /// Client journals and their uncommitted entries.
     Journals,
-    /// Locks: they are in the memory of the server that leads, and on no device.
+    /// Not available: locks exist only in the leader's memory.
     Locks,
 }
 
@@ -91,14 +90,15 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         | None => 0..=0,
     };
     if !takes.contains(&options.places.len()) {
-        let what = "items takes [FROM [TO]], segment takes NR, nothing else takes more";
+        let what =
+            "items takes [FROM [TO]], segment takes NR, and other sections take no arguments";
         return Err(Failure { status: USAGE, what: what.to_owned() });
     }
     let blocks_only = matches!(
         options.section,
         Some(Section::Super | Section::Quorum | Section::Roots | Section::Locks)
     );
-    // Each root that is read from here on leads to what it says, as long as this is there.
+    // While the pin is held, the blocks of every root that is read from here on stay unchanged.
     let _pin = match blocks_only {
         true => None,
         false => Pinning::begin(&volume.image, &volume.found),
@@ -106,9 +106,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let value = match options.section {
         Some(Section::Items) => return items(&volume, options),
         Some(Section::Locks) => {
-            let what = "locks are in the memory of the server that leads, and on no device; \
-                        outrider status PATH shows who waits for some, and outrider locks PATH \
-                        those of a mount";
+            let what = "locks exist only in the leader's memory; outrider status PATH shows waiting \
+                 requests, and outrider locks PATH shows a mount's locks";
             return Err(Failure { status: USAGE, what: what.to_owned() });
         }
         Some(Section::Segment) => {
@@ -133,7 +132,7 @@ fn items(volume: &Volume, options: &Options) -> Result<(), Failure> {
         None => Ok(default),
         Some(text) => text.parse().map_err(|_| Failure {
             status: USAGE,
-            what: format!("{text:?} is not a key; give six numbers, as in 3.1.1.0.0.0"),
+            what: format!("{text:?} is not a key; expected six numbers, as in 3.1.1.0.0.0"),
         }),
     };
     let (from, to) = (key(0, Key::MIN)?, key(1, Key::MAX)?);
@@ -149,7 +148,7 @@ impl Volume {
         let mut all = Map::new();
         for section in sections {
             let (name, value) = match section {
-                Section::Super => ("super", self.super_block()),
+                Section::Super => ("super", self.show_super()),
                 Section::Quorum => ("quorum", self.quorum()?),
                 Section::Roots => ("roots", self.roots()?),
                 Section::Manifest => ("manifest", self.manifest()?),
@@ -166,7 +165,7 @@ impl Volume {
         Ok(Value::Object(all))
     }
 
-    fn super_block(&self) -> Value {
+    fn show_super(&self) -> Value {
         let fields = self.found.fields();
         let voters: Map<String, Value> = (0..7u8)
             .filter_map(|slot| Some((slot.to_string(), self.found.voter(slot)?.to_string().into())))
@@ -200,8 +199,8 @@ impl Volume {
         let volume = self.found.volume();
         let show = |slot: Slot| {
             let block = self.image.read(slot.blkno(QUORUM_BLKNO))?;
-            let ballot = match quorum::parse(&block, &volume, QUORUM_BLKNO, slot) {
-                Ok(Some(ballot)) => ballot,
+            let record = match quorum::parse(&block, &volume, QUORUM_BLKNO, slot) {
+                Ok(Some(record)) => record,
                 Ok(None) => return Ok(json!({ "slot": slot.number(), "state": "blank" })),
                 Err(what) => {
                     let slot = slot.number();
@@ -210,20 +209,20 @@ impl Volume {
             };
             Ok(json!({
                 "slot": slot.number(),
-                "state": state(ballot.state),
-                "writes": ballot.seq,
-                "term": ballot.term.to_string(),
-                "held": ballot.held.to_string(),
-                "highest_round": ballot.highest_round,
-                "mounts": ballot.mounts,
-                "leaving": ballot.leaving,
-                "lease_ms": ballot.lease_ms,
-                "config_gen": ballot.config_gen,
-                "confirmed": ballot.confirmed.1.0,
-                "confirmed_term": ballot.confirmed.0.to_string(),
-                "endpoint": ballot.endpoint.map(|at| at.to_string()),
-                "host": hex::encode(ballot.host.0),
-                "boot": hex::encode(ballot.boot.0),
+                "state": state(record.state),
+                "writes": record.seq,
+                "term": record.term.to_string(),
+                "held": record.held.to_string(),
+                "highest_round": record.highest_round,
+                "mounts": record.mounts,
+                "leaving": record.leaving,
+                "lease_ms": record.lease_ms,
+                "config_gen": record.config_gen,
+                "confirmed": record.confirmed.1.0,
+                "confirmed_term": record.confirmed.0.to_string(),
+                "endpoint": record.endpoint.map(|at| at.to_string()),
+                "host": hex::encode(record.host.0),
+                "boot": hex::encode(record.boot.0),
             }))
         };
         Slot::ALL.into_iter().map(show).collect()
@@ -319,11 +318,11 @@ impl Volume {
     }
 }
 
-/// What is shown of a list's key.
+/// A function that converts a list's key to JSON.
 type Show = fn(&[u8]) -> Result<Value, Corruption>;
 
 impl Run {
-    /// What the manifest says of it.
+    /// The run's manifest entry as JSON.
     fn show(&self) -> Value {
         let entry = &self.entry;
         let range = entry.range().map(|(first, last)| (Key::from(first), Key::from(last)));

@@ -1,13 +1,11 @@
-//! `outrider probe`: what a device is, for udev, which tells everybody else.
+//! `outrider probe`: identifies the volume on a device, for operators and for udev.
 //!
 //! # Invariants
 //!
-//! * A label is text from a device that anybody may have written to: nothing in it ends a line, or
-//!   means anything to udev.
-//! * A volume that can't be used (damaged, of a newer program, on a device that is too small) is
-//!   told of without its label and UUID: it must not be found by them, or be taken for free space.
-//!
-//! What this module deliberately doesn't know: what udev does with it, which the rule says.
+//! * A label is untrusted input. It is escaped so that it cannot end a line or be expanded by udev.
+//! * An unusable volume (corrupt, with unknown features, or on a truncated device) is reported
+//!   without its label and UUID. It must not be found by them, and must not pass for an empty
+//!   device.
 
 use super::output;
 use crate::failure::Failure;
@@ -18,22 +16,22 @@ use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::{Super, SuperError};
 use std::path::PathBuf;
 
-/// The rule for udev, with `PROGRAM` for this program.
+/// The udev rule. `PROGRAM` is a placeholder for this program's path.
 const RULE: &str = include_str!("probe/outrider.rules");
 
-/// Show which volume a device holds.
+/// Identify the volume on a device.
 ///
-/// With the rule for udev that `outrider probe --rule` prints, in /etc/udev/rules.d/
-/// 61-outrider.rules, lsblk and installers see the volume, and /dev/disk has its label and UUID.
+/// Install the output of `outrider probe --rule` as /etc/udev/rules.d/61-outrider.rules so that
+/// lsblk and installers recognize the volume, and /dev/disk has links for its label and UUID.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Show it as properties of udev; nothing, if it holds no volume.
+    /// Print udev properties; nothing if the device holds no volume.
     #[arg(long)]
     udev: bool,
-    /// Print the rule that has udev ask this program.
+    /// Print the udev rule that runs this command.
     #[arg(long, conflicts_with_all = ["udev", "device"])]
     rule: bool,
-    /// The block device, by its path, LABEL=... or UUID=..., or a file.
+    /// The block device (path, LABEL=... or UUID=...) or image file.
     #[arg(required_unless_present = "rule")]
     pub(super) device: Option<PathBuf>,
 }
@@ -42,7 +40,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(device) = &options.device else { return output::put(rule()?.as_bytes()) };
     let image = Image::open(device)?;
     if options.udev {
-        // Whoever has the device now is to be found by it.
+        // A reformatted device belongs to its new contents.
         let found =
             if image.given_to().is_some() { Err(SuperError::NoVolume) } else { image.verify()? };
         return output::put_verbatim(properties(&found).as_bytes());
@@ -60,14 +58,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 fn rule() -> Result<String, Failure> {
     let program = std::env::current_exe();
     let program = program.map_err(|error| {
-        Failure::new(format!("cannot tell where this program is: {error}; is /proc mounted?"))
+        Failure::new(format!("cannot find this program's path: {error}; is /proc mounted?"))
     })?;
-    // Both begin something else there.
+    // udev expands both characters.
     let program = program.display().to_string().replace('$', "$$").replace('%', "%%");
     Ok(RULE.replace("PROGRAM", &program))
 }
 
-/// The properties that udev knows a file system by.
+/// The udev properties of a file system.
 fn properties(found: &Result<Super, SuperError>) -> String {
     let kind = "ID_FS_TYPE=outrider\nID_FS_USAGE=filesystem\n";
     let volume = match found {
@@ -89,8 +87,8 @@ fn properties(found: &Result<Super, SuperError>) -> String {
     text
 }
 
-/// Whether it stands for itself in the name of a link in /dev/disk: see libblkid's
-/// `blkid_encode_string`, by which others look for it.
+/// Whether a character appears unescaped in a link name in /dev/disk. This must match libblkid's
+/// `blkid_encode_string`, which other programs use to find the link.
 fn is_plain(c: char) -> bool {
     match c.is_ascii() {
         true => c.is_ascii_alphanumeric() || "#+-.:=@_".contains(c),
@@ -98,12 +96,12 @@ fn is_plain(c: char) -> bool {
     }
 }
 
-/// A label for people, with `_` for what could mean something.
+/// A readable label, with `_` for each special character.
 fn plain(label: &str) -> String {
     label.chars().map(|c| if is_plain(c) { c } else { '_' }).collect()
 }
 
-/// A label that nothing is lost of: other bytes stand as `\x` and two hexadecimal digits.
+/// A losslessly encoded label, with `\xNN` for each byte of a special character.
 fn encoded(label: &str) -> String {
     let mut text = String::new();
     for c in label.chars() {
@@ -124,15 +122,15 @@ mod tests {
     use super::{encoded, plain};
 
     #[test]
-    fn a_label_ends_no_line_and_means_nothing_to_udev() {
-        for (label, people, whole) in [
+    fn labels_are_escaped_for_udev() {
+        for (label, readable, lossless) in [
             ("archive", "archive", "archive"),
             ("my data", "my_data", r"my\x20data"),
             ("a\nID_FS_TYPE=ext4", "a_ID_FS_TYPE=ext4", r"a\x0aID_FS_TYPE=ext4"),
             ("../$env{X}%k\"'", "..__env_X__k__", r"..\x2f\x24env\x7bX\x7d\x25k\x22\x27"),
             ("\u{fc}ber\u{85}\\x0a", "\u{fc}ber__x0a", "\u{fc}ber\\xc2\\x85\\x5cx0a"),
         ] {
-            assert_eq!((plain(label).as_str(), encoded(label).as_str()), (people, whole));
+            assert_eq!((plain(label).as_str(), encoded(label).as_str()), (readable, lossless));
         }
     }
 }

@@ -1,20 +1,20 @@
-//! How far a long command is: a line on the terminal.
+//! A progress line on the terminal, for long commands.
 //!
 //! # Invariants
 //!
-//! * Who is no terminal hears nothing of it, and neither does anybody of what ends soon.
-//! * It is gone before anything else is said.
+//! * Nothing is printed unless standard error is a terminal and the command has run for [`PAUSE`].
+//! * The line is erased before any other output.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
-/// How long nothing is said at first, and then between two lines.
+/// The delay before the first update, and between updates.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Back to the beginning of the line, of which nothing is left.
+/// Returns to the start of the line and erases it.
 const WIPE: &str = "\r\x1b[K";
 
 pub(crate) struct Progress {
-    /// None if there is nobody to see it.
+    /// When the next update is due; `None` if standard error is not a terminal.
     next: Option<Instant>,
     is_shown: bool,
 }
@@ -25,14 +25,14 @@ impl Progress {
         Progress { next, is_shown: false }
     }
 
-    /// Says it, if it is time to.
-    pub(crate) fn show(&mut self, how_far: impl FnOnce() -> String) {
+    /// Updates the line if an update is due.
+    pub(crate) fn show(&mut self, line: impl FnOnce() -> String) {
         let now = Instant::now();
         if self.next.is_some_and(|next| next <= now) {
             self.next = Some(now + PAUSE);
             self.is_shown = true;
-            // It may be gone, which is no reason to end.
-            let _ = write!(stderr(), "{WIPE}{}", how_far());
+            // A closed terminal must not end the command.
+            let _ = write!(stderr(), "{WIPE}{}", line());
         }
     }
 }

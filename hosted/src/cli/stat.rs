@@ -1,4 +1,4 @@
-//! `outrider stat` and `outrider statfs`: what more there is of an inode, and of a volume.
+//! `outrider stat` and `outrider statfs`: Outrider-specific fields of an inode and of a volume.
 
 use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, text, value};
@@ -14,13 +14,13 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use zerocopy::FromBytes;
 
-/// Show what more than stat(1) shows there is of files.
+/// Show a file's sequence numbers, data version and block counts.
 #[derive(Debug, Args)]
 pub(crate) struct StatOptions {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Show this number only.
+    /// Show only this field.
     #[arg(short = 's', long = "single-field", value_name = "FIELD", conflicts_with = "json")]
     #[arg(value_parser = FIELDS)]
     field: Option<String>,
@@ -29,13 +29,13 @@ pub(crate) struct StatOptions {
     paths: Vec<PathBuf>,
 }
 
-/// Show which volume a mount has, and how far it has come.
+/// Show a mount's volume ID, client ID, commit position and block counts.
 #[derive(Debug, Args)]
 pub(crate) struct StatfsOptions {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Show this field only.
+    /// Show only this field.
     #[arg(short = 's', long = "single-field", value_name = "FIELD", conflicts_with = "json")]
     #[arg(value_parser = VOLUME_FIELDS)]
     field: Option<String>,
@@ -46,7 +46,7 @@ pub(crate) struct StatfsOptions {
 const FIELDS: [&str; 5] =
     ["meta_seq", "data_seq", "data_version", "online_blocks", "offline_blocks"];
 
-/// Of a volume.
+/// The fields of `statfs`.
 const VOLUME_FIELDS: [&str; 6] =
     ["fsid", "client", "committed_seq", "root_commit", "total_blocks", "free_blocks"];
 
@@ -81,7 +81,7 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
     output::put(shown.as_bytes())
 }
 
-/// The numbers of a file, in the order of [`FIELDS`].
+/// The values of a file, in the order of [`FIELDS`].
 fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
     let bytes = value(path, STAT_XATTR)?;
     let record = StatRecord::read_from_bytes(&bytes).map_err(|_| senseless(path))?;
@@ -91,17 +91,17 @@ fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
 
 pub(crate) fn statfs(options: &StatfsOptions) -> Result<(), Failure> {
     let at = mount_of(&options.path)?;
-    let told = text(&at, STATFS_XATTR)?;
-    let found = rustix::fs::statvfs(&at).map_err(|error| system(&at, "ask", &error.into()))?;
+    let lines = text(&at, STATFS_XATTR)?;
+    let found = rustix::fs::statvfs(&at).map_err(|error| system(&at, "query", &error.into()))?;
     let scale = |blocks: u64| {
         let bytes = u128::from(blocks) * u128::from(found.f_frsize);
         u64::try_from(bytes / BLOCK_BYTES as u128).unwrap_or(u64::MAX)
     };
     let mut value = Map::new();
-    for line in told.lines() {
-        let (name, told) = line.split_once(' ').ok_or_else(|| senseless(&at))?;
-        let number = told.parse::<u64>().ok().filter(|_| name != "fsid");
-        value.insert(name.to_owned(), number.map_or(json!(told), |number| json!(number)));
+    for line in lines.lines() {
+        let (name, field) = line.split_once(' ').ok_or_else(|| senseless(&at))?;
+        let number = field.parse::<u64>().ok().filter(|_| name != "fsid");
+        value.insert(name.to_owned(), number.map_or(json!(field), |number| json!(number)));
     }
     value.insert("total_blocks".to_owned(), scale(found.f_blocks).into());
     value.insert("free_blocks".to_owned(), scale(found.f_bfree).into());

@@ -1,9 +1,9 @@
-//! `outrider status`: how a volume is, and what to do if something is wrong.
+//! `outrider status`: the health of a volume, with a remedy for each problem.
 //!
 //! # Invariants
 //!
-//! * It waits for no mount longer than for a moment: one that hangs is when people ask.
-//! * Text, JSON and the status of the process come from one picture.
+//! * Every query to a mount has a short timeout, because operators run this command when one hangs.
+//! * The text, the JSON and the exit code all derive from one [`Picture`].
 
 pub(super) mod names;
 mod show;
@@ -17,9 +17,9 @@ use crate::admin::local_mounts;
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
 use crate::volume::device::Image;
-use crate::volume::journals;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, Standing};
+use crate::volume::{features, journals};
 use clap::Args;
 use names::{Names, plain};
 use outrider_core::format::key::Key;
@@ -34,50 +34,52 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use verdict::{Picture, judge, unserved};
 
-/// The status of a volume without a leader that answers.
+/// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
-/// How often it is looked again.
+/// Refresh interval of `--watch`.
 const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
-/// Has a terminal begin at its top again.
+/// Clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Show how a volume is: the first line says what is wrong and what to do, or that all is well.
-/// Then who serves it, who has mounted it, and who waits for whom.
+/// Show the health of a volume, then its servers, clients and lock waits.
 ///
-/// Exits with 0 if the leader answers, and with 3 if nobody leads or the leader doesn't answer.
-/// With --brief: 0 if the volume is healthy, 1 if something needs a look, 2 if its files can't be
-/// used.
+/// The first line gives the state, and for a problem the remedy. The leader and each client are
+/// listed with their version and the volume features that they support.
+///
+/// Exits with 0 if the leader responds, and 3 otherwise. With --brief: 0 healthy, 1 degraded, 2
+/// down.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Print what is wrong, and nothing else, and say it by the exit status: for monitoring.
+    /// Print only the state and the problems, and return the state as the exit code, for
+    /// monitoring.
     #[arg(long, conflicts_with = "json")]
     brief: bool,
-    /// Look again every two seconds, until it is interrupted.
+    /// Refresh every two seconds until interrupted.
     #[arg(long)]
     watch: bool,
-    /// A path in a mount, or the block device (its path, LABEL=... or UUID=...) or file.
+    /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     pub(super) path: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if !options.watch {
-        return look(options, "");
+        return report(options, "");
     }
     let before = if std::io::IsTerminal::is_terminal(&std::io::stdout()) { CLEAR } else { "" };
     loop {
-        let status = look(options, before)?;
-        // Ends with whoever reads it.
+        let status = report(options, before)?;
+        // Exit when standard output is closed.
         if !output::is_read_after(&WATCH) {
             return Ok(status);
         }
     }
 }
 
-/// Looks, and tells. What is printed begins with this.
-fn look(options: &Options, before: &str) -> Result<u8, Failure> {
+/// Collects and prints the status once. `before` is printed first.
+fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
     let image = Image::open(&target.device)?;
@@ -86,21 +88,21 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     let answer = match &leader {
         Some(leader) => connection::prove(&image, &found, leader)
             .and_then(|leader| Answer::ask(&found, &leader)),
-        None => Err("no server listens".to_owned()),
+        None => Err("no server is running".to_owned()),
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
     let voters = servers::watch(&image, &found, leads)?;
     let host = host::machine(&found).ok().map(|machine| machine.host);
     let device = target.device.display().to_string();
-    let has_ended = |leader: &Leader| {
+    let is_down = |leader: &Leader| {
         voters.iter().any(|voter| {
             voter.slot.number() == leader.term.slot() && voter.standing != Standing::Runs
         })
     };
     let why = match (&answer, &leader) {
         (Err(_), _) if let Err(given) = image.volume_to_use() => given.what,
-        (Err(why), Some(leader)) if !has_ended(leader) => {
-            format!("the server at {} doesn't answer: {why}", leader.endpoint)
+        (Err(why), Some(leader)) if !is_down(leader) => {
+            format!("the server at {} is not responding: {why}", leader.endpoint)
         }
         (Err(_), leader) => unserved(&device, &voters, leader.is_some()),
         (Ok(_), _) => String::new(),
@@ -120,7 +122,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     let verdict = judge(&picture);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
     let volume = Volume { image, found };
-    // A busy leader may write over what is read, and then there is another root.
+    // A busy leader may overwrite the blocks being read; the retry uses a newer root.
     let read = || journals::read(&volume, &volume.newest()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
     if !options.json {
@@ -142,8 +144,9 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
         "device": device,
+    "features": features::names(found.fields().incompat.get()),
         "mounted": target.mounted.map(|path| path.display().to_string()),
-        "leader": leader.as_ref().map(|leader| shown(leader, answer.as_ref().ok(), &picture.names)),
+        "leader": leader.as_ref().map(|leader| show_leader(leader, answer.as_ref().ok(), &picture.names)),
         "trouble": answer.as_ref().err(),
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
@@ -156,7 +159,7 @@ fn look(options: &Options, before: &str) -> Result<u8, Failure> {
     Ok(status)
 }
 
-/// The slots whose servers run on this host as processes, those of mounts included.
+/// The slots whose servers run as processes on this host, including embedded servers.
 fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
     let configured = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
     let held = host::slots_held(device, volume, configured);
@@ -164,9 +167,10 @@ fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
     Ok(held.into_iter().map(Slot::number).collect())
 }
 
-/// A mount, and what it is waited for.
+/// A client as JSON.
 fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
     let card = names.card(record);
+    let version = names.client_version(record);
     let standing = match ClientStanding::parse(record.standing) {
         Some(ClientStanding::Greeting) => "greeting",
         Some(ClientStanding::Mounted) => "mounted",
@@ -190,10 +194,12 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
         "host_name": card.map(|card| plain(card.host())),
         "mounted_at": card.map(|card| plain(card.at())),
         "clock_ms": card.map(|card| card.clock_ms.get()).filter(|clock| *clock > 0),
+    "version": version.number(),
+    "features": version.features(),
     })
 }
 
-/// Who waits for whom.
+/// A waiting lock request as JSON.
 fn show_wait(record: &LockWaitRecord) -> Value {
     let mode = |mode| match mode {
         1 => "read",
@@ -213,17 +219,20 @@ fn show_wait(record: &LockWaitRecord) -> Value {
     })
 }
 
-/// The leader, and what it says, if it does.
-fn shown(leader: &Leader, answer: Option<&Answer>, names: &Names) -> Value {
+/// The leader as JSON, with its status if it responded.
+fn show_leader(leader: &Leader, answer: Option<&Answer>, names: &Names) -> Value {
     let mut value = json!({
         "term": leader.term.to_string(),
         "endpoint": leader.endpoint.to_string(),
         "answers": answer.is_some(),
     });
     if let Some(Answer { status, space, clients, waits, .. }) = answer {
+        let version = names.leader_version();
         let more = json!({
             "term": status.term.to_string(),
-            "commit": status.commit.0,
+            "version": version.number(),
+        "features": version.features(),
+        "commit": status.commit.0,
             "leading_ms": status.leading_ms,
             "clients": status.clients,
             "clients_connected": status.clients_connected,

@@ -1,4 +1,4 @@
-//! The page on commands has what the program has, and nothing else.
+//! Checks that `docs/reference/commands.md` matches the program's commands and options.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::{Command, Program};
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 const PAGE: &str = include_str!("../../../docs/reference/commands.md");
 
-/// What the page says of a command.
+/// The page's section on a command.
 fn section(command: &str) -> &'static str {
     let heading = format!("\n## {command}\n");
     let (_, rest) = PAGE.split_once(&heading).unwrap_or_else(|| panic!("{command} is missing"));
@@ -19,14 +19,14 @@ fn words(text: &str) -> BTreeSet<&str> {
     text.split(|c: char| !(c.is_ascii_alphanumeric() || "-_".contains(c))).collect()
 }
 
-/// How an option is typed.
+/// The short and long spellings of an option.
 fn spelled(arg: &Arg) -> impl Iterator<Item = String> {
     let short = arg.get_short().map(|short| format!("-{short}"));
     short.into_iter().chain(arg.get_long().map(|long| format!("--{long}")))
 }
 
 #[test]
-fn the_page_has_all_commands_and_their_options() {
+fn page_lists_all_commands_and_options() {
     let mut program = Program::command();
     program.build();
     let commands = program.get_subcommands().filter(|command| !command.is_hide_set());
@@ -56,7 +56,7 @@ fn the_page_has_all_commands_and_their_options() {
 }
 
 #[test]
-fn the_mount_options_on_the_page_are_understood() {
+fn documented_mount_options_parse() {
     let (_, rows) = section("mount").split_once("\nMount options:\n").unwrap();
     let cells = rows.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let options: Vec<&str> =

@@ -1,13 +1,4 @@
-//! `outrider tune`: changes what a volume is configured to be, while nobody uses it.
-//!
-//! # Invariants
-//!
-//! * Nothing is written before everything that can be refused was looked at.
-//! * It is refused while anybody uses the volume on this host, while a voter writes its block, and
-//!   as long as a client is recorded: what a mount has read of the configuration holds until it has
-//!   left. An operator can answer for all of these.
-//!
-//! What this module deliberately doesn't know: the order of writing, which the core knows.
+//! `outrider tune`: changes the configuration of a volume that is not in use.
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
 use super::output;
@@ -31,55 +22,54 @@ use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{FileLock, SlotLock, lock_in_file, machine, show_id};
 use std::path::{Path, PathBuf};
 
-/// Change a volume's servers, label, times or features, while nobody uses it.
+/// Change the servers, label, timeouts or features of a volume that is not in use.
 ///
-/// All mounts must have left, and all servers be stopped. Whatever becomes of this command, the
-/// volume is configured wholly as before or wholly anew. Programs that were started before must be
-/// started again.
+/// Unmount all clients and shut down all servers first. The change is atomic: if the command is
+/// interrupted, the volume has either the old or the new configuration. Restart any process that
+/// was started before the change.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A voter, as for mkfs. Those that are given are all there will be: to add one, or to change
-    /// an address, give the others too; one that isn't given is left out.
+    /// A quorum slot, as for mkfs. The given slots replace all existing ones, so to add or change
+    /// one, repeat the others.
     #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter)]
     voters: Vec<Voter>,
-    /// A name for the volume, of at most 64 bytes; nothing for none.
+    /// The volume label, at most 64 bytes. An empty string removes it.
     #[arg(short = 'L', value_name = "LABEL", value_parser = parse_label)]
     label: Option<Label>,
-    /// How long the leader's lease runs, in milliseconds: from 100 to 60000. See mkfs.
+    /// The leader's lease in milliseconds: 100 to 60000. See mkfs.
     #[arg(long, value_name = "MS")]
     lease_ms: Option<u32>,
-    /// How long a mount that isn't heard is waited for, in milliseconds: at least 9000 more than
-    /// two leases. See mkfs.
+    /// The recovery window in milliseconds: at least two leases plus 9000. See mkfs.
     #[arg(long, value_name = "MS")]
     recovery_ms: Option<u32>,
-    /// How long file ranges of an evicted mount stay locked without proof that it writes no more,
-    /// in milliseconds: longer than any write can be under way. Servers take what their device says
-    /// if that is longer.
+    /// How long the file ranges of an evicted but unfenced client stay locked, in milliseconds.
+    /// Must exceed the longest time that a write can be in flight. Servers use their device's
+    /// timeout if that is longer.
     #[arg(long, value_name = "MS")]
     io_lifetime_ms: Option<u32>,
-    /// Give files access control lists and the attributes of chattr, as those of new volumes have.
-    /// Released programs can't use the volume any more then.
+    /// Enable the feature `acls`: access control lists and chattr attributes. New volumes have it.
+    /// Every host must support it: see outrider --version.
     #[arg(long)]
     acls: bool,
-    /// Give mounts journals, as those of new volumes have: an fsync then needs no server. Released
-    /// programs can't use the volume any more then.
+    /// Enable the feature `journals`, with which fsync needs no server. New volumes have it. Every
+    /// host must support it: see outrider --version.
     #[arg(long)]
     journals: bool,
-    /// Go on from the newest root that can be read, although servers have confirmed later commits.
+    /// Continue from the newest readable root, although servers have confirmed later commits.
     ///
-    /// What those changed is lost, and what uses the blocks that they took may be damaged. For a
-    /// volume whose servers say that its newest root is lost, after outrider check has shown what
-    /// is left.
+    /// The changes of those commits are lost, and files that use blocks they allocated may be
+    /// corrupt. Use this if the servers report that the newest root is lost, after running outrider
+    /// check.
     #[arg(long)]
     forget_commits: bool,
-    /// The operator's word that a server of this id is gone for good; may be given several times.
+    /// Confirm that the server with this ID is fenced. May be repeated.
     ///
-    /// Needed for a server that was not stopped in good order, on another host; the refusal names
-    /// the id. `any` speaks for all servers and all mounts: of a copy of a volume, from a snapshot
-    /// or a backup, nobody else makes use. If one comes back it can destroy metadata.
+    /// Required for a server on another host that was not shut down cleanly; the error message
+    /// gives its ID. `any` covers all servers and clients, as for an unused copy from a snapshot or
+    /// backup. A server that is not really fenced can corrupt metadata.
     #[arg(long, value_name = "ID", value_parser = parse_vouched)]
     fenced: Vec<Vouched>,
-    /// The block device, by its path, LABEL=... or UUID=..., or a file.
+    /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,
 }
 
@@ -90,7 +80,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let name = path.display();
     if !found.is_writable() {
         return Err(Failure::new(format!(
-            "{name} has features that this program can only read; use a newer outrider"
+            "{name} has features that this version can only read; use a newer outrider"
         )));
     }
     let changes = changes(options, &found)?;
@@ -99,24 +89,24 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let ballots = ballots(options, &image, &found, &locks)?;
     let volume = Volume { image, found };
     let recorded = volume.recorded()?;
-    let all_gone = options.fenced.contains(&Vouched::Anyone);
-    if !all_gone && let Some((client, state)) = recorded.first() {
-        let way = match options.forget_commits {
+    let all_fenced = options.fenced.contains(&Vouched::Anyone);
+    if !all_fenced && let Some((client, state)) = recorded.first() {
+        let remedy = match options.forget_commits {
             false => {
-                "unmount it, or, if it has died, start a server and tell it with outrider fenced; \
-                 of a copy of a volume that nobody uses, --fenced any says so for all"
+                "unmount it or, if it is dead, start a server and run outrider fenced; for an \
+                 unused copy of a volume, use --fenced any"
             }
-            true => "make sure that every mount has ended, and say so with --fenced any",
+            true => "make sure that every client has exited, then confirm with --fenced any",
         };
         return Err(Failure::new(format!(
-            "mount {client} of {name} is recorded as {state} ({} in all); {way}",
+            "client {client} of {name} is recorded as {state} ({} in total); {remedy}",
             recorded.len()
         )));
     }
-    carry_out(options, &volume.found, &changes, ballots)
+    apply(options, &volume.found, &changes, ballots)
 }
 
-/// What is to be changed.
+/// Validates the options and returns the requested changes.
 fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     let voters = match options.voters.is_empty() {
         true => None,
@@ -127,10 +117,10 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, acls, journals };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits {
-        return wrong("nothing is to be changed; see outrider tune --help");
+        return wrong("no change was requested; see outrider tune --help");
     }
     if io_lifetime_ms == Some(0) {
-        return wrong("--io-lifetime-ms is at least 1");
+        return wrong("--io-lifetime-ms must be at least 1");
     }
     let limits = &found.fields().limits;
     let lease_ms = lease_ms.unwrap_or(limits.lease_ms.get());
@@ -138,7 +128,7 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     Ok(changes)
 }
 
-/// What keeps servers of this host out, and so proves that those before have ended.
+/// Slot locks, which keep this host's servers out and prove that its earlier servers have exited.
 struct Locks {
     _slots: Vec<SlotLock>,
     files: Vec<FileLock>,
@@ -164,13 +154,13 @@ impl Locks {
         Ok(Locks { _slots: slots, files, host })
     }
 
-    /// Whether nobody else who can use the volume can be in the slot.
-    fn reach_all(&self, slot: Slot) -> bool {
+    /// Whether the lock on `slot` excludes every process that can access the volume.
+    fn excludes_all(&self, slot: Slot) -> bool {
         matches!(self.files[slot.index()], FileLock::Held(_))
     }
 }
 
-/// What voters' blocks are to say first.
+/// The quorum blocks to write before the configuration changes.
 fn ballots(
     options: &Options,
     image: &Image,
@@ -180,25 +170,25 @@ fn ballots(
     let blocks = QuorumBlocks::read(image)?;
     let (mut ballots, mut lease_ms) = ([None; SLOTS], 0);
     for (slot, block) in blocks.iter() {
-        let says = parse(block, &found.volume(), QUORUM_BLKNO, slot);
-        let mut vouched = options.fenced.clone();
-        vouched.extend(blocks.ended_here(found, slot));
-        if locks.reach_all(slot) {
-            vouched = vec![Vouched::Anyone];
+        let parsed = parse(block, &found.volume(), QUORUM_BLKNO, slot);
+        let mut fenced = options.fenced.clone();
+        fenced.extend(blocks.ended_here(found, slot));
+        if locks.excludes_all(slot) {
+            fenced = vec![Vouched::Anyone];
         }
-        let new = stopped_ballot(slot, says, locks.host, &vouched).map_err(explain)?;
+        let new = stopped_ballot(slot, parsed, locks.host, &fenced).map_err(explain)?;
         if let Some(ballot) = new {
-            if ballot.host != locks.host && !locks.reach_all(slot) {
+            if ballot.host != locks.host && !locks.excludes_all(slot) {
                 lease_ms = lease_ms.max(ballot.lease_ms);
             }
             ballots[slot.index()] = Some(ballot);
         }
         if options.forget_commits {
-            let stopped = new.or(says.ok().flatten());
+            let stopped = new.or(parsed.ok().flatten());
             ballots[slot.index()] = stopped.map(forget_commits);
         }
     }
-    // Whoever is said to be gone, and is not, writes within a lease.
+    // A server that was wrongly declared fenced rewrites its block within a lease.
     match blocks.writer(image, lease_ms)? {
         None => Ok(ballots),
         Some(slot) => {
@@ -212,20 +202,20 @@ fn ballots(
 fn explain(obstacle: Obstacle) -> Failure {
     Failure::new(match obstacle {
         Obstacle::Unproven { slot, state, incarnation } => format!(
-            "the server of slot {slot} was not stopped in good order{}; start it and stop it, or, \
-             if it is gone for good, say so with --fenced {}",
-            if state.is_active() { ", and claims to lead" } else { "" },
+            "the server of slot {slot} was not shut down cleanly{}; start and stop it or, if it is \
+             fenced, confirm with --fenced {}",
+            if state.is_active() { ", and claims to be the leader" } else { "" },
             show_id(incarnation.0)
         ),
         Obstacle::Damaged(slot, what) => format!(
-            "the block of slot {slot} is damaged ({}), so nobody knows who used it; if no server \
-             of that slot is there any more, say so with --fenced any",
+            "the quorum block of slot {slot} is corrupt ({}), so its last server is unknown; if no \
+             server of that slot is running, confirm with --fenced any",
             corruption(what)
         ),
     })
 }
 
-fn carry_out(
+fn apply(
     options: &Options,
     found: &Super,
     changes: &Changes,
@@ -237,8 +227,9 @@ fn carry_out(
     let mut key = [0; 32];
     entropy.fill(&mut key);
     let tune = carved(|arena| Tune::carve(arena, found, changes, key, ballots))?;
-    let mut tune =
-        tune.map_err(|what| Failure::new(format!("no volume can be so ({})", corruption(what))))?;
+    let mut tune = tune.map_err(|what| {
+        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
+    })?;
     let mut outcome = None;
     drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;
     let name = plain(path.display());
@@ -249,8 +240,8 @@ fn carry_out(
             output::put(line.as_bytes())
         }
         Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}; see the system's log, and do it again: until \
-             then it may be configured as before or anew"
+            "cannot write block {blkno} of {name}; see the system log, then retry. Until then it \
+             may have the old or the new configuration"
         ))),
         Some(Err(_)) | None => Err(Failure::new(format!("{name} could not be changed; try again"))),
     }

@@ -86,12 +86,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     match daemon {
         _ if remains(&table, mounts()) => Ok(()),
         Daemon::Running(process) if remains(&daemon_table, mounts_of(process.pid)) => Ok(()),
-        Daemon::Running(process) => process.see_off(mount, options),
+        Daemon::Running(process) => process.await_report(mount, options),
         Daemon::Hidden => synced.map_err(|error| {
             let dir = dir.display();
             Failure::new(format!("{dir} is unmounted, but changes may be lost: {error}"))
         }),
-        // A lazy unmount is the way to remove a dead mount without an error.
+        // A lazy unmount removes a dead mount without an error.
         Daemon::Dead if options.lazy => Ok(()),
         Daemon::Dead => Err(lost(dir)),
     }
@@ -100,14 +100,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 /// The topmost mount at a path. It must be one of a volume.
 fn find_mount<'t>(table: &'t [Mounted], path: &Path) -> Result<&'t Mounted, Failure> {
     let at = |path: PathBuf| table.iter().rfind(|mount| mount.path == path);
-    // The first way sends no request to a volume, but does not follow symlinks inside one.
+    // `resolve` sends no request to a volume, but does not follow symlinks inside one.
     let mount = match resolve(table, path).ok().and_then(at) {
         Some(mount) => Some(mount),
         None => at(fs::canonicalize(path).map_err(|error| system(path, "unmount", &error))?),
     };
-    mount.filter(|mount| mount.is_outrider()).ok_or_else(|| {
-        Failure::new(format!("{} is not where an Outrider volume is mounted", path.display()))
-    })
+    mount
+        .filter(|mount| mount.is_outrider())
+        .ok_or_else(|| Failure::new(format!("{} is not an Outrider mount point", path.display())))
 }
 
 /// Makes all changes of a mount durable, by an fsync of its mount point.
@@ -120,8 +120,8 @@ fn sync(at: &Path) -> io::Result<()> {
 /// The daemon exited without a report.
 fn lost(dir: &Path) -> Failure {
     Failure::new(format!(
-        "{} is unmounted, but its process died before it had left the volume: what was not durable \
-         is lost",
+        "{} is unmounted, but its process died before it left the volume: unsynced changes are \
+         lost",
         dir.display()
     ))
 }
@@ -135,14 +135,15 @@ fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
              the client leaves the volume when that use ends"
         ));
     }
-    let named = strangers.iter().take(NAMED_MAX).map(|who| format!("{} ({})", who.pid, who.name));
+    let named =
+        strangers.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
     let mut named = named.collect::<Vec<_>>().join(", ");
     if let Some(more) = strangers.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
         named.push_str(&format!(" and {more} more"));
     }
     Failure::new(format!(
         "{dir} is unmounted here, but still mounted in the mount namespaces of other processes: \
-         {named}; it leaves the volume when they end, or unmount it"
+         {named}; the client leaves the volume when they exit or unmount it"
     ))
 }
 
@@ -162,10 +163,10 @@ fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
         Err(Errno::INVAL) if options.force && mounts().is_ok_and(|now| !now.contains(mount)) => {
             Ok(())
         }
-        // Who uses it gets nothing but errors by now.
+        // The connection is aborted, so its users only get errors by now.
         Err(Errno::BUSY) if options.force => {
             match unmount(dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH) {
-                // The mount's process was faster.
+                // The daemon detached it first.
                 Err(Errno::INVAL) => Ok(()),
                 result => result.map_err(|error| system(dir, "unmount", &error.into())),
             }
@@ -177,7 +178,9 @@ fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
 
 fn in_use(dir: &Path) -> Failure {
     let name = dir.display();
-    Failure::new(format!("{name} is in use; end what uses it (fuser -m {name} lists it)"))
+    Failure::new(format!(
+        "{name} is in use; stop the processes that use it (fuser -m {name} lists them)"
+    ))
 }
 
 /// The daemon of a mount, as this process sees it.
@@ -254,7 +257,7 @@ impl Process {
     }
 
     /// Waits for the daemon's exit, unless the unmount was lazy, and reports any loss.
-    fn see_off(self, mount: &Mounted, options: &Options) -> Result<(), Failure> {
+    fn await_report(self, mount: &Mounted, options: &Options) -> Result<(), Failure> {
         if !options.lazy {
             self.await_exit(mount, options.force)?;
         }
@@ -278,11 +281,13 @@ fn unmount_by_helper(dir: &Path, lazy: bool) -> Result<(), Failure> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.trim().trim_start_matches("fusermount3: ");
-    if said.ends_with("busy") {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().trim_start_matches("fusermount3: ");
+    if stderr.ends_with("busy") {
         return Err(in_use(dir));
     }
     let dir = dir.display();
-    Err(Failure::new(format!("{dir} can be unmounted by root, and by who has mounted it: {said}")))
+    Err(Failure::new(format!(
+        "{dir} can be unmounted only by root or by the user who mounted it: {stderr}"
+    )))
 }

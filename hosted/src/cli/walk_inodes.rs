@@ -1,9 +1,8 @@
-//! `outrider walk-inodes`: which inodes changed, in the order of the transactions that changed
-//! them.
+//! `outrider walk-inodes`: lists changed inodes in transaction order.
 //!
 //! # Invariants
 //!
-//! * It asks for a page at a time, so a long walk holds up nobody.
+//! * The index is read one page at a time, so a long walk does not block other requests.
 
 use super::output;
 use crate::admin::virtual_xattr::{mount_of, senseless, value};
@@ -16,23 +15,23 @@ use serde_json::json;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-/// List the inodes that changed, in the order of the transactions that changed them.
+/// List changed inodes in transaction order.
 ///
-/// Prints a line for each: the transaction, 0, and the inode. What is listed is stable: no inode
-/// will be listed later up to the last transaction that `outrider statfs` calls committed. An inode
-/// leaves its place when it is changed again. Changes of other mounts appear within seconds, unless
-/// a mount is cut off.
+/// Each line has the transaction, 0, and the inode number. The listing is stable: up to the
+/// committed_seq of `outrider statfs`, no inode is added later. An inode moves to a later position
+/// when it changes again. Changes by other clients appear within seconds, unless a client is
+/// unresponsive.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The index: that of all changes, or that of changes of data.
+    /// The index to list.
     index: Index,
-    /// Where to begin: a transaction, or TRANSACTION.0.INODE.
+    /// The first position: TRANSACTION or TRANSACTION.0.INODE.
     #[arg(allow_hyphen_values = true, value_parser = parse_first)]
     first: Position,
-    /// Where to end, this place included: the same; -1 for the end.
+    /// The last position, inclusive, in the same form; -1 for the end.
     #[arg(allow_hyphen_values = true, value_parser = parse_last)]
     last: Position,
     /// A path in the mount.
@@ -44,7 +43,7 @@ pub(crate) struct Options {
 enum Index {
     /// All changes.
     MetaSeq,
-    /// Changes of the data of regular files.
+    /// Data changes of regular files.
     DataSeq,
 }
 
@@ -65,8 +64,8 @@ pub(super) fn parse_last(text: &str) -> Result<Position, String> {
     parse_position(text, u64::MAX)
 }
 
-/// A position; what is not said of it is the least, or the greatest.
-fn parse_position(text: &str, unsaid: u64) -> Result<Position, String> {
+/// Parses a position. `default_ino` is used if it has no inode number.
+fn parse_position(text: &str, default_ino: u64) -> Result<Position, String> {
     let number = |text: &str| match text {
         "-1" => Ok(u64::MAX),
         text => text.parse().map_err(|_| {
@@ -75,14 +74,14 @@ fn parse_position(text: &str, unsaid: u64) -> Result<Position, String> {
     };
     let mut parts = text.split('.');
     let seq = number(parts.next().unwrap_or_default())?;
-    let unsaid = if text == "-1" { u64::MAX } else { unsaid };
+    let default_ino = if text == "-1" { u64::MAX } else { default_ino };
     let minor = parts.next().map_or(Ok(0), number)?;
-    let ino = parts.next().map_or(Ok(unsaid), number)?;
+    let ino = parts.next().map_or(Ok(default_ino), number)?;
     match (minor, parts.next()) {
         (0, None) => Ok(Position { seq: Seq(seq), ino: Ino(ino) }),
-        // All have 0 there.
+        // Every entry has minor number 0, so this is past all entries of the transaction.
         (_, None) => Ok(Position { seq: Seq(seq), ino: Ino(u64::MAX) }),
-        (_, Some(_)) => Err("a position has three numbers at the most".to_owned()),
+        (_, Some(_)) => Err("a position has at most three numbers".to_owned()),
     }
 }
 
@@ -122,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_are_read_as_they_are_written() {
+    fn positions_parse_with_defaults() {
         let at = |seq, ino| Ok(Position { seq: Seq(seq), ino: Ino(ino) });
         assert_eq!(parse_first("5"), at(5, 0));
         assert_eq!(parse_last("5"), at(5, u64::MAX));

@@ -1,11 +1,9 @@
-//! What stands behind `-o`.
+//! Mount options: parsing of the `-o` list.
 //!
 //! # Invariants
 //!
-//! * What isn't understood is refused: an option that silently does nothing is found out when it
-//!   is needed.
-//!
-//! What this module deliberately doesn't know: who acts on it.
+//! * An unknown option is rejected. If it were ignored, that would be noticed only when it is
+//!   needed.
 
 use crate::sys::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
@@ -14,26 +12,25 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What requests do while no server can be reached.
+/// The behaviour of requests while no server is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoServer {
-    /// They wait, for as long as it takes.
+    /// Requests wait indefinitely.
     Wait,
-    /// They fail once there was none for this long.
+    /// Requests fail once no server has been reachable for this long.
     Fail(Duration),
 }
 
-/// How to mount.
+/// Parsed mount options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountOptions {
-    /// It is mounted already, and these options change: whether it can be written, and what
-    /// programs may do there.
+    /// Change the flags of an existing mount.
     pub remount: bool,
-    /// Nothing can be changed through it.
+    /// The mount is read-only.
     pub read_only: bool,
-    /// Nobody uses the volume, so it is read without a server.
+    /// The volume is an unused copy, and is read without a server.
     pub snapshot: bool,
-    /// Users other than the one who mounts get in.
+    /// Users other than the mounting user have access.
     pub allow_other: bool,
     /// Device files cannot be opened.
     pub nodev: bool,
@@ -53,29 +50,29 @@ pub struct MountOptions {
     pub contexts: Vec<String>,
     /// The option `acl` was given. Whether ACLs work depends on the volume alone.
     pub acl: bool,
-    /// Locks by flock(2) and fcntl(2) hold on all hosts, not only on this one.
+    /// flock(2) and fcntl(2) locks are cluster-wide rather than local to this host.
     pub cluster_locks: bool,
-    /// Syncs go to a journal, if the volume has that feature; else each is a transaction.
+    /// Syncs go to a journal if the volume has that feature; otherwise each commits a transaction.
     pub journal: bool,
-    /// What requests do while there is no server; [`None`] if nothing was said, which is to wait,
-    /// but not for the first welcome.
+    /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
+    /// a timeout.
     pub no_server: Option<NoServer>,
-    /// The voter that this host is, too.
+    /// The quorum slot of the embedded server.
     pub quorum_slot: Option<Slot>,
-    /// The program that this voter, when it leads, has evicted mounts cut off by; only with a slot.
+    /// The fencing program of the embedded server. Requires `quorum_slot`.
     pub fence: Option<PathBuf>,
-    /// A witness stands beside it.
+    /// Run a watchdog process.
     pub witness: bool,
-    /// The kernel goes by names and attributes without asking for them each time.
+    /// The kernel caches dentries and attributes.
     pub cache: bool,
     /// With `cache`, whether the page cache serves all read-only opens or none. By default it
     /// serves snapshots, immutable files and programs.
     pub page_cache: Option<bool>,
-    /// It can be mounted again with other owners, as containers have it.
+    /// Allow idmapped mounts, as containers use.
     pub idmap: bool,
-    /// Where it serves metrics.
+    /// The address of the metrics exporter.
     pub metrics: Option<SocketAddr>,
-    /// The least that is told, if that is said.
+    /// The log level set by `verbose` or `quiet`.
     pub tells_from: Option<Level>,
     /// The log filter, applied after `verbose` or `quiet`.
     pub log: Option<Directives>,
@@ -113,20 +110,20 @@ impl Default for MountOptions {
     }
 }
 
-/// Why an option can't be had.
+/// An invalid mount option.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OptionError {
-    /// Nobody knows it.
+    /// The option is unknown.
     Unknown(String),
-    /// What stands behind `=` means nothing, or is missing, or is too much.
+    /// The option's value is invalid or missing.
     Value(String),
-    /// It means something only together with another.
+    /// The first option requires the second.
     Without(&'static str, &'static str),
-    /// A voter writes to the device, which a mount that only reads must not.
+    /// `ro` conflicts with an embedded server, which writes to the device.
     ReadOnlyVoter,
-    /// What nobody else uses is not to be changed either.
+    /// `snapshot` conflicts with `rw`.
     WritableSnapshot,
-    /// It isn't offered.
+    /// The option is known but not supported.
     Unsupported(String),
 }
 
@@ -134,21 +131,21 @@ impl std::fmt::Display for OptionError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             OptionError::Unknown(option) => {
-                write!(f, "there is no mount option {option}; see outrider mount --help")
+                write!(f, "unknown mount option {option}; see outrider mount --help")
             }
             OptionError::Value(option) => {
-                write!(f, "mount option {option} has no such value; see outrider mount --help")
+                write!(f, "invalid value in mount option {option}; see outrider mount --help")
             }
             OptionError::Without(option, other) => {
-                write!(f, "mount option {option} needs {other}=NR: only a server fences")
+                write!(f, "mount option {option} requires {other}=NR, because only a server fences")
             }
             OptionError::ReadOnlyVoter => f.write_str(
-                "a voter writes to the volume: mount with ro or with quorum_slot_nr, not both; \
-                 outrider server votes without a mount",
+                "ro conflicts with quorum_slot_nr, because a server writes to the volume; use \
+                 outrider server to run a server without a mount",
             ),
             OptionError::WritableSnapshot => f.write_str(
-                "a snapshot is only read: mount with snapshot or with rw, not both; to write to a \
-                 copy, give it servers of its own with outrider tune -Q",
+                "snapshot conflicts with rw; to write to a copy, give it its own servers with \
+                 outrider tune -Q",
             ),
             OptionError::Unsupported(option) => {
                 write!(f, "mount option {option} is not supported yet; mount without it")
@@ -159,8 +156,8 @@ impl std::fmt::Display for OptionError {
 
 impl std::error::Error for OptionError {}
 
-/// Options that are true of every mount, or that are for those who read fstab.
-const SILENT: &[&str] = &[
+/// Options that are ignored: they describe every mount, or are meant for other readers of fstab.
+const IGNORED: &[&str] = &[
     "defaults",
     "auto",
     "noauto",
@@ -182,26 +179,25 @@ const SILENT: &[&str] = &[
     "silent",
 ];
 
-/// Options for others, with a value.
-const SILENT_PREFIXES: [&str; 3] = ["x-", "X-", "comment="];
+/// Prefixes of ignored options that are meant for other programs.
+const IGNORED_PREFIXES: [&str; 3] = ["x-", "X-", "comment="];
 
 impl MountOptions {
-    /// Reads a list with commas between options. Of two that say the opposite, the last counts.
-    /// Who asks for a snapshot asks for `ro`, and must not ask for `rw` besides. With `sloppy`,
-    /// those that are unknown are ignored; so they are with `remount`, for mount(8) then adds what
-    /// the table of mounts says.
+    /// Parses a comma-separated list. Of two conflicting options, the last wins. `snapshot` implies
+    /// `ro` and conflicts with `rw`. Unknown options are ignored with `sloppy`, and with `remount`,
+    /// for which mount(8) adds the options from the mount table.
     ///
     /// # Errors
     ///
-    /// For the first that can't be had.
+    /// For the first invalid option.
     pub fn parse(list: &str, sloppy: bool) -> Result<MountOptions, OptionError> {
         let mut options = MountOptions::default();
         let remount = split(list).any(|option| option == "remount");
-        let mut asks_to_write = false;
+        let mut wants_rw = false;
         for option in split(list) {
             match option {
-                "rw" => asks_to_write = true,
-                "ro" => asks_to_write = false,
+                "rw" => wants_rw = true,
+                "ro" => wants_rw = false,
                 _ => {}
             }
             match options.take(option) {
@@ -212,7 +208,7 @@ impl MountOptions {
         if remount {
             return Ok(options);
         }
-        if options.snapshot && asks_to_write {
+        if options.snapshot && wants_rw {
             return Err(OptionError::WritableSnapshot);
         }
         options.read_only |= options.snapshot;
@@ -263,8 +259,8 @@ impl MountOptions {
             ("locallocks", None) => self.cluster_locks = false,
             ("journal", None) => self.journal = true,
             ("nojournal", None) => self.journal = false,
-            ("witness", None) => self.witness = true,
-            ("nowitness", None) => self.witness = false,
+            ("watchdog" | "witness", None) => self.witness = true,
+            ("nowatchdog" | "nowitness", None) => self.witness = false,
             ("cache", None) => self.cache = true,
             ("nocache", None) => self.cache = false,
             ("pagecache", None) => self.page_cache = Some(true),
@@ -295,14 +291,14 @@ impl MountOptions {
             ("fence", _) | ("noserver" | "quorum_slot_nr" | "metrics", None) => {
                 return Err(wrong());
             }
-            _ => return self.take_silently(option),
+            _ => return self.ignore(option),
         }
         Ok(())
     }
 
-    fn take_silently(&self, option: &str) -> Result<(), OptionError> {
-        let known = SILENT.contains(&option)
-            || SILENT_PREFIXES.iter().any(|prefix| option.starts_with(prefix));
+    fn ignore(&self, option: &str) -> Result<(), OptionError> {
+        let known = IGNORED.contains(&option)
+            || IGNORED_PREFIXES.iter().any(|prefix| option.starts_with(prefix));
         if known { Ok(()) } else { Err(OptionError::Unknown(option.to_owned())) }
     }
 }
@@ -323,7 +319,7 @@ fn selinux_label(value: &str) -> Option<&str> {
     (!label.is_empty() && !label.contains('"')).then_some(label)
 }
 
-/// Where metrics are served: an address and a port, or a port that only this host reaches.
+/// Parses the exporter's address: `ADDRESS:PORT`, or a port on the loopback address.
 #[must_use]
 pub fn metrics_address(value: &str) -> Option<SocketAddr> {
     let port = || Some(SocketAddr::from((Ipv4Addr::LOCALHOST, value.parse().ok()?)));
@@ -350,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fstab_says_is_understood() {
+    fn fstab_options_are_accepted() {
         let list = "defaults,_netdev,noatime,x-systemd.requires=a,nofail,comment=b,,ro";
         let expected = MountOptions { read_only: true, ..MountOptions::default() };
         assert_eq!(parse(list), Ok(expected));
@@ -359,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_hold_on_all_hosts_unless_told_otherwise() {
+    fn locks_are_cluster_wide_by_default() {
         for (list, expected) in
             [("", true), ("locallocks", false), ("locallocks,clusterlocks", true)]
         {
@@ -368,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_it_is_told_more_or_less() {
+    fn verbose_and_quiet_set_log_level() {
         for (list, expected) in
             [("", None), ("verbose", Some(Level::Info)), ("verbose,quiet", Some(Level::Warning))]
         {
@@ -387,14 +383,27 @@ mod tests {
     }
 
     #[test]
-    fn devices_work_only_if_asked_for() {
+    fn watchdog_option_accepts_both_names() {
+        for (list, expected) in [
+            ("", true),
+            ("nowatchdog", false),
+            ("nowitness", false),
+            ("nowitness,watchdog", true),
+            ("nowatchdog,witness", true),
+        ] {
+            assert_eq!(parse(list).unwrap().witness, expected, "{list}");
+        }
+    }
+
+    #[test]
+    fn nodev_is_the_default() {
         for (list, nodev) in [("", true), ("dev", false), ("dev,nodev", true), ("suid", true)] {
             assert_eq!(parse(list).unwrap().nodev, nodev, "{list}");
         }
     }
 
     #[test]
-    fn waiting_is_for_ever_or_so_many_seconds() {
+    fn noserver_is_wait_or_timeout() {
         let fail = |seconds| Some(NoServer::Fail(Duration::from_secs(seconds)));
         for (list, expected) in [
             ("noserver=wait", Ok(Some(NoServer::Wait))),
@@ -409,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_only_read() {
+    fn snapshot_implies_ro() {
         let expected = MountOptions { read_only: true, snapshot: true, ..MountOptions::default() };
         for list in ["snapshot", "ro,snapshot", "rw,ro,snapshot", "snapshot,defaults,noatime"] {
             assert_eq!(parse(list), Ok(expected.clone()), "{list}");
@@ -422,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_for_this_host_unless_an_address_is_given() {
+    fn metrics_address_defaults_to_loopback() {
         for (value, at) in [
             ("9477", "127.0.0.1:9477"),
             ("10.0.0.1:9477", "10.0.0.1:9477"),
@@ -467,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_fences() {
+    fn fence_requires_quorum_slot() {
         let parsed = parse("fence=/bin/true,quorum_slot_nr=2").unwrap();
         assert_eq!(parsed.fence, Some("/bin/true".into()));
         let alone = parse("fence=/bin/true");
@@ -478,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_refused_unless_told_otherwise() {
+    fn unknown_options_are_rejected_unless_sloppy() {
         assert_eq!(parse("ro,subvol=7"), Err(OptionError::Unknown("subvol=7".to_owned())));
         assert_eq!(parse("ro=1"), Err(OptionError::Unknown("ro=1".to_owned())));
         assert_eq!(parse("sync"), Err(OptionError::Unsupported("sync".to_owned())));

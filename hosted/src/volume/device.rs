@@ -1,12 +1,9 @@
-//! What every offline command does with a device: open it, read its super block, run a node on it.
+//! Device access for offline commands: opening a device, reading its super block, running a node.
 //!
 //! # Invariants
 //!
-//! * Who only reads opens the device read-only.
-//! * All reading is direct where it can be: the page cache would show what stood on a shared device
-//!   before another host wrote to it.
-//!
-//! What this module deliberately doesn't know: what is read and written, and who else does.
+//! * A command that only reads opens the device read-only.
+//! * Reads use direct I/O where possible, because the page cache would hide other hosts' writes.
 
 use super::signature;
 use crate::failure::Failure;
@@ -36,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// A device or file that is read.
+/// A block device or image file, opened for reading.
 pub(crate) struct Image {
     file: File,
     blocks: u64,
@@ -45,11 +42,11 @@ pub(crate) struct Image {
     slowest_read: Cell<Duration>,
 }
 
-/// An error that the system gave for a path.
+/// The failure for a system error on `path`. `doing` is the verb of the message.
 pub(crate) fn system(path: &Path, doing: &str, error: &io::Error) -> Failure {
     let is_denied = error.kind() == ErrorKind::PermissionDenied;
-    let as_whom = if is_denied && !geteuid().is_root() { "; run it as root" } else { "" };
-    Failure::new(format!("cannot {doing} {}: {error}{as_whom}", path.display()))
+    let hint = if is_denied && !geteuid().is_root() { "; run it as root" } else { "" };
+    Failure::new(format!("cannot {doing} {}: {error}{hint}", path.display()))
 }
 
 impl Image {
@@ -59,22 +56,23 @@ impl Image {
         Image::of(file.map_err(|error| system(path, "open", &error))?, path)
     }
 
-    /// Looks at a device that is open.
+    /// Wraps an open device.
     pub(crate) fn of(mut file: File, path: &Path) -> Result<Image, Failure> {
-        let kind = file.metadata().map_err(|error| system(path, "look at", &error))?.file_type();
+        let kind = file.metadata().map_err(|error| system(path, "access", &error))?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             let name = path.display();
-            let hint = if kind.is_dir() { "; name the device that holds the volume" } else { "" };
+            let hint =
+                if kind.is_dir() { "; specify the device that holds the volume" } else { "" };
             return Err(Failure::new(format!("{name} is neither a block device nor a file{hint}")));
         }
         let name = plain(path.display());
         if kind.is_block_device() {
             let bytes = ioctl_blksszget(&file);
-            let bytes = bytes.map_err(|error| system(path, "look at", &error.into()))?;
+            let bytes = bytes.map_err(|error| system(path, "access", &error.into()))?;
             if bytes as usize > BLOCK_BYTES {
                 return Err(Failure::new(format!(
-                    "{name} has blocks of {bytes} bytes, and a volume needs {BLOCK_BYTES} or \
-                     fewer; format the device so, or use another"
+                    "{name} has a logical block size of {bytes} bytes, but the maximum is \
+                     {BLOCK_BYTES}; reformat the device or use another"
                 )));
             }
         }
@@ -88,7 +86,7 @@ impl Image {
         self.blocks
     }
 
-    /// What to call it.
+    /// The device's path, escaped for messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
@@ -109,27 +107,28 @@ impl Image {
         Ok(block)
     }
 
-    /// How long the device has taken for a block, at the longest.
+    /// The latency of the slowest read so far.
     pub(crate) fn slowest_read(&self) -> Duration {
         self.slowest_read.get()
     }
 
-    /// What has put its label on the device, and left the volume's super block alone.
+    /// The foreign format whose label is on the device, if one was written over the volume without
+    /// touching its super block.
     pub(crate) fn given_to(&self) -> Option<&'static str> {
         HEAD_BLKNOS.into_iter().find_map(|blkno| label(blkno, &self.read(blkno).ok()?.0))
     }
 
-    /// The volume on the device, unless that has been given to something else.
+    /// The volume on the device. Fails if the device has been reformatted.
     pub(crate) fn volume_to_use(&self) -> Result<Super, Failure> {
         let (volume, name) = (self.volume()?, &self.name);
         let Some(what) = self.given_to() else { return Ok(volume) };
         Err(Failure::new(format!(
-            "{name} holds {what} now, over the rest of a volume; if that is a mistake, outrider \
-             check says what is left, and wipefs -a takes the label away"
+            "{name} now holds {what}, written over a volume; if that was a mistake, run outrider \
+             check, and remove the signature with wipefs -a"
         )))
     }
 
-    /// What the super block says, or why it can't be gone by.
+    /// Reads and verifies the super block.
     pub(crate) fn verify(&self) -> Result<Result<Super, SuperError>, Failure> {
         if self.blocks <= SUPER_BLKNO.0 {
             return Ok(Err(SuperError::NoVolume));
@@ -138,20 +137,20 @@ impl Image {
         Ok(Unverified::new(&block).verify(SUPER_BLKNO, self.blocks))
     }
 
-    /// The volume on the device, by its super block.
+    /// The volume's verified super block.
     pub(crate) fn volume(&self) -> Result<Super, Failure> {
         self.verify()?.map_err(|error| self.explain(error))
     }
 
-    /// The volume on the device, by its super block, or by the spare if that is damaged.
+    /// The volume's super block, or the spare if the primary is corrupt.
     pub(crate) fn volume_or_spare(&self) -> Result<Super, Failure> {
         let error = match self.verify()? {
             Ok(volume) => return Ok(volume),
             Err(error) => error,
         };
-        let damaged = match error {
+        let is_corrupt = match error {
             SuperError::Corrupt(_) => true,
-            // Zeroes are no damage: mkfs was interrupted, or somebody wiped it.
+            // Zeros are not corruption: mkfs was interrupted, or the device was wiped.
             SuperError::NoVolume => {
                 self.blocks > SUPER_BLKNO.0 && self.read(SUPER_BLKNO)?.0 != [0; BLOCK_BYTES]
             }
@@ -159,7 +158,7 @@ impl Image {
             | SuperError::Truncated { .. }
             | SuperError::Times { .. } => false,
         };
-        if !damaged {
+        if !is_corrupt {
             return Err(self.explain(error));
         }
         let at = spare_blkno(self.blocks);
@@ -169,16 +168,16 @@ impl Image {
 
     fn no_volume(&self) -> Failure {
         let name = &self.name;
-        // Not around the page cache: what is looked at here isn't shared.
+        // Buffered reads will do: a foreign format is not shared with other hosts.
         let bytes = self.blocks.saturating_mul(BLOCK_BYTES as u64);
         let other = File::open(&self.path).and_then(|file| signature::foreign(&file, bytes));
         Failure::new(match other {
             Ok(Some(what)) => format!(
-                "{name} holds {what}, and no Outrider volume; name the device or partition with \
-                 one"
+                "{name} holds {what}, not an Outrider volume; specify the device or partition with \
+                 the volume"
             ),
             Ok(None) | Err(_) => {
-                format!("{name} holds no Outrider volume; outrider mkfs makes one")
+                format!("{name} holds no Outrider volume; outrider mkfs creates one")
             }
         })
     }
@@ -188,29 +187,28 @@ impl Image {
         Failure::new(match error {
             SuperError::NoVolume => return self.no_volume(),
             SuperError::Corrupt(what) => format!(
-                "the super block of {name} is damaged ({}); outrider check says what is left",
+                "the super block of {name} is is_corrupt ({}); outrider check says what is left",
                 corruption(what)
             ),
             SuperError::UnknownFeatures(bits) => format!(
-                "{name} has features that this program doesn't know (incompat {bits:#x}); \
-                 use a newer outrider"
+                "{name} has features that this version does not support (incompat {bits:#x}); use \
+                 a newer outrider"
             ),
             SuperError::Truncated { volume, device } => format!(
-                "{name} has {device} blocks and its volume {volume}: \
-                 give the device back the size it had"
+                "{name} has {device} blocks, but its volume has {volume}; restore the device's size"
             ),
             SuperError::Times { lease_ms, recovery_ms, io_lifetime_ms } => format!(
-                "the super block of {name} has times that contradict each other: a lease of \
-                 {lease_ms} ms (it is from {LEASE_MS_MIN} to {LEASE_MS_MAX}), a recovery window of \
-                 {recovery_ms} ms (with this lease at least {}), {io_lifetime_ms} ms for late I/O \
-                 (at least 1); no outrider writes these",
+                "the super block of {name} has inconsistent timeouts: lease {lease_ms} ms (must be \
+                 {LEASE_MS_MIN} to {LEASE_MS_MAX}), recovery window {recovery_ms} ms (at least {} \
+                 with this lease), I/O lifetime {io_lifetime_ms} ms (at least 1); no version of \
+                 outrider writes these",
                 recovery_ms_min(lease_ms)
             ),
         })
     }
 }
 
-/// Memory for a node, carved by `carve` after it has been measured by it.
+/// Measures the memory that `carve` needs, allocates it, and runs `carve` on it.
 pub(crate) fn carved<T>(
     mut carve: impl FnMut(&mut Arena<'static>) -> Result<T, ArenaFull>,
 ) -> Result<T, Failure> {
@@ -218,14 +216,13 @@ pub(crate) fn carved<T>(
     let full = |ArenaFull| Failure::new("the volume is too large for this machine's memory");
     carve(&mut measure).map_err(full)?;
     let bytes = measure.bytes_used();
-    let region = region(bytes).map_err(|_| {
-        Failure::new(format!("this takes {} MiB of memory; there is less", bytes >> 20))
-    })?;
+    let region = region(bytes)
+        .map_err(|_| Failure::new(format!("cannot allocate {} MiB of memory", bytes >> 20)))?;
     let mut arena = Arena::new(region).map_err(full)?;
     carve(&mut arena).map_err(full)
 }
 
-/// Runs a node on a device until it has nothing more to do; `each` looks at it now and then.
+/// Runs a node on a device until it is idle. Calls `each` after every step.
 pub(crate) fn drive<N: Node<'static>>(
     node: &mut N,
     path: &Path,

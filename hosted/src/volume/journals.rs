@@ -1,12 +1,9 @@
-//! The journals of mounts, as they stand on a device: for `status`, `check`, `print`, and mounts of
-//! snapshots.
+//! Offline reader of client journals, for `status`, `check`, `print` and snapshot mounts.
 //!
 //! # Invariants
 //!
-//! * Nothing is written, and nobody is asked.
-//! * What is shown is what a replay under the same root would record.
-//!
-//! What this module deliberately doesn't know: whether a mount lives, and will send it itself.
+//! * Nothing is written, and no server is contacted.
+//! * The entries are those that a replay under the same root would commit.
 
 use super::reader::{Run, Volume, whole};
 use crate::failure::Failure;
@@ -21,10 +18,10 @@ use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
 use std::collections::BTreeMap;
 
-/// The journal of a mount.
+/// A client's journal.
 pub(crate) struct Journal {
     pub(crate) client: ClientId,
-    /// Where it stands.
+    /// Its location on the device.
     pub(crate) blocks: Extent,
     pub(crate) record: ClientRecord,
     volume: block::Volume,
@@ -32,7 +29,7 @@ pub(crate) struct Journal {
     head: Vec<Block>,
 }
 
-/// Those of all clients that this root has.
+/// Reads the journals of all clients that are recorded in `root`.
 pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
     if !volume.found.has_journals() {
         return Ok(Vec::new());
@@ -70,23 +67,23 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
 }
 
 impl Journal {
-    /// Of each transaction that no root has, the newest entry.
+    /// The newest entry of each uncommitted transaction.
     pub(crate) fn unreplayed(&self) -> impl Iterator<Item = JournalEntry<'_>> {
         let head = std::array::from_fn(|at| &self.head[at]);
         unreplayed(head, &self.volume, self.blocks.start(), (self.client, &self.record))
     }
 
-    /// How many entries hold what no root has.
+    /// The number of uncommitted entries.
     pub(crate) fn entries(&self) -> u64 {
         self.unreplayed().map(|entry| entry.number - entry.base).sum()
     }
 
-    /// Their runs, oldest first.
+    /// The runs of the uncommitted entries, oldest first.
     pub(crate) fn runs(&self) -> impl Iterator<Item = ManifestEntry> {
         self.unreplayed().flat_map(|entry| entry.runs).map(|run| run.entry)
     }
 
-    /// Blocks that can't be written again before a server has them.
+    /// The number of blocks that cannot be reused until the leader commits them.
     pub(crate) fn blocks_filled(&self) -> u64 {
         let filled = |half: Extent| {
             let runs = self.runs().map(|run| run.extent()).filter(|run| half.covers(run));
@@ -95,13 +92,13 @@ impl Journal {
         filled(half(self.blocks, 0)) + filled(half(self.blocks, 1))
     }
 
-    /// When the oldest change in them was made, by the clock of the mount's host.
+    /// The time of the oldest uncommitted change, by the client's clock.
     pub(crate) fn since_ms(&self) -> Option<u64> {
         self.unreplayed().next().map(|entry| entry.since_ms).filter(|since| *since > 0)
     }
 }
 
-/// A run of a journal as the manifest would have it, but for its order.
+/// A journal's run as a level 0 run of the manifest. `order` is only its position in the journal.
 pub(crate) fn as_run(order: usize, entry: &ManifestEntry) -> Run {
     Run { key: manifest::Run::new(0, order as u64, *entry).key(), entry: *entry }
 }

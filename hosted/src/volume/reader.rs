@@ -21,7 +21,7 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Seq};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-/// A volume that is read.
+/// A volume opened for offline reading.
 pub(crate) struct Volume {
     pub(crate) image: Image,
     pub(crate) found: Super,
@@ -34,7 +34,7 @@ pub(crate) struct Run {
     pub(crate) entry: ManifestEntry,
 }
 
-/// A structure that fills these bytes.
+/// Interprets `bytes` as a record of exactly that size.
 pub(crate) fn whole<T>(bytes: &[u8]) -> Result<&T, Corruption>
 where
     T: FromBytes + Immutable + KnownLayout + Unaligned,
@@ -42,15 +42,13 @@ where
     T::ref_from_bytes(bytes).map_err(|_| Corruption::Bounds)
 }
 
-/// What is shown of an item of a tree.
+/// A visitor of a tree's keys and values.
 type Each<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Corruption> + 'a;
 
 impl Volume {
     pub(crate) fn damaged(&self, blkno: BlockNo, what: Corruption) -> Failure {
         let (name, what) = (self.image.name(), corruption(what));
-        Failure::new(format!(
-            "block {blkno} of {name} is damaged ({what}); outrider check finds all that is"
-        ))
+        Failure::new(format!("block {blkno} of {name} is corrupt ({what}); run outrider check"))
     }
 
     /// Reads all blocks of the root ring.
@@ -70,27 +68,26 @@ impl Volume {
         (0..2 * ROOT_PAIRS).map(read).collect()
     }
 
-    /// The newest root.
+    /// The newest valid root.
     pub(crate) fn newest(&self) -> Result<Root, Failure> {
         let roots = self.ring()?.into_iter().filter_map(|(_, root)| root.ok().flatten());
         roots.max_by_key(Root::rank).ok_or_else(|| {
             let name = self.image.name();
-            Failure::new(format!("{name} has no valid root; outrider check says what is left"))
+            Failure::new(format!("{name} has no valid root; run outrider check"))
         })
     }
 
-    /// The same, if it has all that servers have confirmed. Without that, changes that were durable
-    /// are missing, and what it names may have been used for something else.
+    /// The newest valid root, provided that it includes every confirmed commit. An older root lacks
+    /// durable changes, and its blocks may have been reused.
     pub(crate) fn confirmed_root(&self) -> Result<Root, Failure> {
-        // Whoever leads writes it after the root, so it is read before.
+        // The leader writes its quorum block after the root, so read it before the root.
         let confirmed = QuorumBlocks::read(&self.image)?.confirmed(&self.found);
         let root = self.newest()?;
         match root.rank() < confirmed {
             false => Ok(root),
             true => Err(Failure::new(format!(
-                "{} lacks commit {}, which its servers have confirmed: the newest root is that of \
-                 commit {}. Is it a copy that was not made at one moment? outrider check says \
-                 what is left",
+                "{} lacks commit {}, which its servers have confirmed: the newest root is commit \
+                 {}. Is it a copy that was not taken atomically? Run outrider check",
                 self.image.name(),
                 confirmed.1,
                 root.commit()
@@ -98,7 +95,7 @@ impl Volume {
         }
     }
 
-    /// Shows each item of a tree.
+    /// Visits each item of a tree in key order.
     pub(crate) fn each(
         &self,
         tree: &TreeRoot,
@@ -121,14 +118,14 @@ impl Volume {
         each: &mut Each<'_>,
     ) -> Result<(), Failure> {
         let blkno = at.blkno();
-        let damaged = |what| self.damaged(blkno, what);
+        let corrupt = |what| self.damaged(blkno, what);
         let block = self.image.read(blkno)?;
         let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
-        block::open(&block, &self.found.volume(), &promise).map_err(damaged)?;
-        btree::parse(&block).map_err(damaged)?;
+        block::open(&block, &self.found.volume(), &promise).map_err(corrupt)?;
+        btree::parse(&block).map_err(corrupt)?;
         let node = Node::new(&block);
         if node.kind() != kind || node.level() != level {
-            return Err(damaged(Corruption::Level));
+            return Err(corrupt(Corruption::Level));
         }
         for index in 0..node.count() {
             if level > 0 {
@@ -137,10 +134,10 @@ impl Volume {
             }
             let (key, value) = node.item(index);
             if !last.is_empty() && key <= &last[..] {
-                return Err(damaged(Corruption::Order));
+                return Err(corrupt(Corruption::Order));
             }
             key.clone_into(last);
-            each(key, value).map_err(damaged)?;
+            each(key, value).map_err(corrupt)?;
         }
         Ok(())
     }
@@ -157,7 +154,7 @@ impl Volume {
         Ok(runs)
     }
 
-    /// The clients that are recorded, and how.
+    /// The ID and state of each recorded client.
     pub(crate) fn recorded(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
         let root = self.newest()?;
         let mut clients = Vec::new();
@@ -177,7 +174,8 @@ impl Volume {
         Ok(clients)
     }
 
-    /// The first number that a change may bear which was not durable, if any mount had one open.
+    /// The lowest sequence number that an uncommitted change may have, if any client has an open
+    /// transaction.
     pub(crate) fn first_open(&self, root: &Root) -> Result<Option<Seq>, Failure> {
         let mut first: Option<Seq> = None;
         self.each(&root.fields().open_seqs, 6, &mut |_, value| {
@@ -188,7 +186,7 @@ impl Volume {
         Ok(first)
     }
 
-    /// Blocks for file data that mounts were lent and have not used.
+    /// The number of data blocks that are lent to clients and unused.
     pub(crate) fn lent(&self, root: &Root) -> Result<u64, Failure> {
         let mut blocks = 0u64;
         self.each(&root.fields().loans, 5, &mut |key, value| {
@@ -207,5 +205,5 @@ impl Volume {
     }
 }
 
-/// A block of the ring, and what stands there: nothing, a root, or something else.
+/// A block of the root ring and its contents: blank, a root, or corrupt.
 pub(crate) type Place = (BlockNo, Result<Option<Root>, Corruption>);

@@ -1,11 +1,8 @@
-//! Which of a volume's servers run: those write their blocks.
+//! The state of a volume's servers, found by watching their quorum blocks.
 //!
 //! # Invariants
 //!
-//! * It takes no longer than until each server that should run has written, and never longer than
-//!   one that runs can take.
-//!
-//! What this module deliberately doesn't know: what a server is good for.
+//! * The watch ends once every server that should be running has written, or after one lease.
 
 use crate::failure::Failure;
 use crate::volume::device::Image;
@@ -17,34 +14,34 @@ use outrider_hal::Endpoint;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How often the blocks are read while one is awaited.
-const LOOK: Duration = Duration::from_millis(50);
+/// Poll interval for the quorum blocks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A server that the volume has a slot for.
+/// A configured server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Voter {
     pub(crate) slot: Slot,
-    /// Where it listens when it runs.
+    /// Its listening address.
     pub(crate) at: Endpoint,
     pub(crate) standing: Standing,
 }
 
-/// What its block shows.
+/// A server's state, according to its quorum block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// It has never run.
     New,
-    /// It was stopped in good order.
+    /// It was shut down cleanly.
     Stopped,
-    /// It runs.
+    /// It is running.
     Runs,
-    /// It ran, and has not written for longer than one that runs takes.
+    /// It has stopped writing its block, without a clean shutdown.
     Silent,
-    /// Its block is damaged: what it says is unknown, and so nobody is elected.
+    /// Its block is corrupt, which prevents elections.
     Damaged,
 }
 
-/// Watches the blocks of all servers but this one, which is known to run.
+/// Watches the blocks of all servers except `runs`, which is known to be running.
 pub(crate) fn watch(
     image: &Image,
     volume: &Super,
@@ -52,7 +49,7 @@ pub(crate) fn watch(
 ) -> Result<Vec<Voter>, Failure> {
     let began = Instant::now();
     let first = QuorumBlocks::read(image)?;
-    // A server that runs writes once in half a lease. It may be late.
+    // A running server writes every half lease; a whole lease allows for delays.
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
     let mut voters = Vec::new();
     for (slot, block) in first.iter() {
@@ -62,14 +59,14 @@ pub(crate) fn watch(
             Ok(None) => Standing::New,
             Ok(Some(ballot)) if ballot.state == State::Stopped => Standing::Stopped,
             Ok(Some(_)) => Standing::Silent,
-            // Whoever is in that slot may write it anew.
+            // A running server may still rewrite it.
             Err(_) => Standing::Damaged,
         };
         voters.push(Voter { slot, at, standing });
     }
     let is_awaited = |voter: &Voter| matches!(voter.standing, Standing::Silent | Standing::Damaged);
     while voters.iter().any(is_awaited) && began.elapsed() < lease {
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
         let now = QuorumBlocks::read(image)?;
         for ((slot, before), (_, after)) in first.iter().zip(now.iter()) {
             if before.0 != after.0

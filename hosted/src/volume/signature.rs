@@ -1,18 +1,18 @@
-//! What a device holds, before mkfs writes over it.
+//! Detection of existing data on a device, before mkfs overwrites it.
+//!
+//! Formats are recognized by their magic numbers only. The offsets come from the formats' own
+//! documentation and from blkid.
 //!
 //! # Invariants
 //!
-//! * Whatever isn't zero in the first MiB counts, whether it has a name here or not.
-//!
-//! What this module deliberately doesn't know: any format beyond its magic number. The places are
-//! those of the formats' own documents, and of blkid.
+//! * Any non-zero byte in the first MiB counts as data, whether or not its format is known.
 
 use outrider_core::format::{BLOCK_BYTES, head, marker};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Where a format has its magic number.
+/// A format's magic number and its offset.
 struct Magic {
     name: &'static str,
     offset: usize,
@@ -25,10 +25,10 @@ const fn magic(name: &'static str, offset: usize, bytes: &'static [u8]) -> Magic
 
 const OURS: &str = "an Outrider volume";
 const UNKNOWN: &str = "data (its first MiB is not zero)";
-/// What is left if a volume's [`marker`] stands there alone.
-const REST: &str = "the rest of an Outrider volume";
+/// The description of a device that has only a volume's [`marker`] left.
+const REST: &str = "the remains of an Outrider volume";
 
-/// Those beside the labels of the [`head`].
+/// The formats that are recognized in addition to the labels of [`head`].
 const MAGICS: &[Magic] = &[
     magic(OURS, 0x10020, b"Outrider volume\n"),
     magic("a btrfs file system", 0x10040, b"_BHRfS_M"),
@@ -42,7 +42,7 @@ const MAGICS: &[Magic] = &[
 
 /// Bytes at the start that must be zero.
 const START_BYTES: u64 = 1 << 20;
-/// Bytes at the end that are looked at: copies of partition tables and super blocks.
+/// Bytes at the end that are searched for backup partition tables and super blocks.
 const END_BYTES: u64 = 4096;
 const END_MAGICS: &[Magic] = &[
     magic(OURS, 32, b"Outrider volume\n"),
@@ -50,13 +50,13 @@ const END_MAGICS: &[Magic] = &[
 ];
 
 fn named(magics: &[Magic], bytes: &[u8]) -> Option<&'static str> {
-    let stands = |magic: &&Magic| {
+    let matches = |magic: &&Magic| {
         bytes.get(magic.offset..).is_some_and(|rest| rest.starts_with(magic.bytes))
     };
-    magics.iter().find(stands).map(|magic| magic.name)
+    magics.iter().find(matches).map(|magic| magic.name)
 }
 
-/// What stands on a device of `size` bytes, if anything.
+/// Describes the contents of a device of `size` bytes; `None` if it is empty.
 pub(crate) fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     let mut start = vec![0; START_BYTES.min(size) as usize];
     file.read_exact_at(&mut start, 0)?;
@@ -74,7 +74,7 @@ pub(crate) fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     Ok(named(END_MAGICS, &end))
 }
 
-/// What a device of `size` bytes holds that is no volume and has a name, if anything.
+/// Describes the contents of a device of `size` bytes, if they are a known foreign format.
 pub(crate) fn foreign(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     Ok(find(file, size)?.filter(|what| ![OURS, UNKNOWN, REST].contains(what)))
 }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn every_magic_is_seen_where_it_stands() {
+    fn every_magic_is_seen_where_it_matches() {
         for magic in MAGICS {
             assert_eq!(found(magic.offset as u64, magic.bytes), Some(magic.name));
         }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_in_the_first_mib_counts_and_what_lies_behind_does_not() {
+    fn only_first_mib_must_be_zero() {
         assert!(found((1 << 20) - 1, b"x").unwrap().starts_with("data"));
         assert_eq!(found(1 << 20, b"x"), None);
         assert_eq!(found(0, &[0; 16]), None);

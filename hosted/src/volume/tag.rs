@@ -1,13 +1,10 @@
-//! Devices that are named by their volume: `LABEL=...` and `UUID=...`, as in fstab.
+//! Resolution of `LABEL=...` and `UUID=...` to a device, as in fstab.
 //!
 //! # Invariants
 //!
-//! * It is the same on all hosts, whether udev knows of the volume or not: the devices themselves
-//!   are read.
-//! * Of two volumes that the name fits, none is chosen.
-//! * A device that doesn't answer is waited for once, and not for ever.
-//!
-//! What this module deliberately doesn't know: what the device is wanted for.
+//! * The devices themselves are read, so the result does not depend on udev.
+//! * An ambiguous tag is an error.
+//! * All devices are probed in parallel, under one timeout.
 
 use super::device::{self, Image};
 use crate::failure::Failure;
@@ -18,28 +15,28 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long all devices together may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for probing all devices.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a volume can be named by.
+/// A volume's label or UUID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Tag {
     Label(String),
-    /// As digits only, in lower case.
+    /// Lowercase hexadecimal digits, without dashes.
     Uuid(String),
 }
 
-/// What became of looking at a device.
-enum Look {
+/// The result of probing a device.
+enum Probe {
     Volume(Box<Super>),
     Other,
     Failed,
 }
 
-/// The device that is meant: the path itself, or what holds the volume of this label or UUID.
+/// Resolves a tag to its device. Any other path is returned unchanged.
 pub(crate) fn resolve(named: &Path) -> Result<PathBuf, Failure> {
     match Tag::parse(named) {
-        // A file may be called so.
+        // An existing file of that name takes precedence.
         Some(tag) if !named.exists() => tag.find(&devices(Path::new("/sys"))),
         Some(_) | None => Ok(named.to_owned()),
     }
@@ -55,7 +52,7 @@ impl Tag {
         }
     }
 
-    fn fits(&self, volume: &Super) -> bool {
+    fn matches(&self, volume: &Super) -> bool {
         match self {
             Tag::Label(label) => !label.is_empty() && volume.label() == label,
             Tag::Uuid(uuid) => hex::encode(volume.fields().uuid) == *uuid,
@@ -63,43 +60,43 @@ impl Tag {
     }
 
     fn find(&self, devices: &[PathBuf]) -> Result<PathBuf, Failure> {
-        let (told, looks) = channel();
+        let (sender, probes) = channel();
         for (at, device) in devices.iter().enumerate() {
-            let (told, device) = (told.clone(), device.clone());
-            // Who hears it no more has found the volume, or given up.
-            thread::spawn(move || drop(told.send((at, look(&device)))));
+            let (sender, device) = (sender.clone(), device.clone());
+            // The receiver may have timed out.
+            thread::spawn(move || drop(sender.send((at, probe(&device)))));
         }
-        drop(told);
-        let until = Instant::now() + PATIENCE;
-        let (mut found, mut silent) = (Vec::new(), devices.len());
+        drop(sender);
+        let until = Instant::now() + PROBE_TIMEOUT;
+        let (mut found, mut unreadable) = (Vec::new(), devices.len());
         loop {
-            match looks.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok((at, Look::Volume(volume))) => {
-                    silent -= 1;
-                    if self.fits(&volume) {
+            match probes.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                Ok((at, Probe::Volume(volume))) => {
+                    unreadable -= 1;
+                    if self.matches(&volume) {
                         found.push((&devices[at], device::uuid(&volume)));
                     }
                 }
-                Ok((_, Look::Other)) => silent -= 1,
-                Ok((_, Look::Failed)) => {}
+                Ok((_, Probe::Other)) => unreadable -= 1,
+                Ok((_, Probe::Failed)) => {}
                 Err(RecvTimeoutError::Disconnected | RecvTimeoutError::Timeout) => break,
             }
         }
         found.sort();
-        let unread = match silent {
+        let unread = match unreadable {
             0 => String::new(),
-            _ => format!(" ({silent} can't be read; are you root?)"),
+            _ => format!(" ({unreadable} devices are unreadable; are you root?)"),
         };
         match &found[..] {
             [(device, _)] => Ok((*device).clone()),
             [] => Err(Failure::new(format!(
-                "no device of this host holds a volume with {self}{unread}; name the device itself"
+                "no device on this host holds a volume with {self}{unread}; specify the device path"
             ))),
             several => {
                 let list =
                     several.iter().map(|(at, uuid)| format!("{} (UUID {uuid})", at.display()));
                 let list = list.collect::<Vec<_>>().join(" and ");
-                Err(Failure::new(format!("{self} is on {list}; name the device that you mean")))
+                Err(Failure::new(format!("{self} is on {list}; specify the device path")))
             }
         }
     }
@@ -114,20 +111,20 @@ impl std::fmt::Display for Tag {
     }
 }
 
-fn look(device: &Path) -> Look {
+fn probe(device: &Path) -> Probe {
     match Image::open(device).and_then(|image| image.verify()) {
-        Ok(Ok(volume)) => Look::Volume(Box::new(volume)),
-        Ok(Err(_)) => Look::Other,
-        Err(_) => Look::Failed,
+        Ok(Ok(volume)) => Probe::Volume(Box::new(volume)),
+        Ok(Err(_)) => Probe::Other,
+        Err(_) => Probe::Failed,
     }
 }
 
-/// The block devices that can hold a volume of their own: with a size, and not a part of another.
+/// The block devices that can hold a volume: those that are not empty and have no stacked device.
 fn devices(sys: &Path) -> Vec<PathBuf> {
     let all = fs::read_dir(sys.join("class/block")).into_iter().flatten().flatten();
     all.filter_map(|entry| {
         let (at, name) = (entry.path(), entry.file_name().into_string().ok()?);
-        // To open a drive for removable disks moves them.
+        // Opening a floppy or optical drive moves its media.
         let moves = ["fd", "sr"].iter().any(|kind| {
             name.strip_prefix(kind)
                 .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
@@ -140,7 +137,7 @@ fn devices(sys: &Path) -> Vec<PathBuf> {
         }
         match fs::read_to_string(at.join("dm/name")) {
             Ok(name) => Some(Path::new("/dev/mapper").join(name.trim_end())),
-            // What is a slash below /dev is none there.
+            // sysfs writes `!` for a slash in a device name.
             Err(_) => Some(Path::new("/dev").join(name.replace('!', "/"))),
         }
     })

@@ -1,8 +1,8 @@
-//! What a mount says of itself, as metrics.
+//! A mount's counters and latencies, as metrics.
 //!
 //! # Invariants
 //!
-//! * A mount that hangs, or is dead, keeps nobody waiting: that it doesn't work is what it says.
+//! * A hung or dead mount does not block a scrape. It is reported in `outrider_mount_works`.
 
 use super::float;
 use super::page::Page;
@@ -17,14 +17,14 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-/// How long a mount may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
-/// The state of one that takes longer.
+/// Timeout for the mount's reply.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The state label of a mount that times out.
 const HANGS: &str = "hangs";
-/// The state of one whose process is gone.
+/// The state label of a mount whose process has exited.
 const DEAD: &str = "dead";
 
-/// The texts by which a mount tells of itself.
+/// The contents of a mount's counter and latency attributes.
 #[derive(Debug)]
 pub(crate) struct Told {
     pub(crate) counters: String,
@@ -32,22 +32,22 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// Asks the mount at this path.
+    /// Queries the mount at `at`.
     pub(crate) fn ask(at: &Path) -> Result<Told, Failure> {
-        /// Somebody still waits for a mount that hangs: one is enough.
-        static WAITS: AtomicBool = AtomicBool::new(false);
-        if WAITS.swap(true, Ordering::SeqCst) {
+        /// Set while a query is in flight, so that a hung mount blocks at most one thread.
+        static IN_FLIGHT: AtomicBool = AtomicBool::new(false);
+        if IN_FLIGHT.swap(true, Ordering::SeqCst) {
             return Ok(Told::only(HANGS));
         }
-        let (told, answer) = channel();
+        let (sender, answer) = channel();
         let at = at.to_owned();
         thread::spawn(move || {
             let answer = Told::wait(&at);
-            WAITS.store(false, Ordering::SeqCst);
-            // Nobody may wait any more.
-            let _ = told.send(answer);
+            IN_FLIGHT.store(false, Ordering::SeqCst);
+            // The receiver may have timed out.
+            let _ = sender.send(answer);
         });
-        answer.recv_timeout(ANSWER).unwrap_or_else(|_| Ok(Told::only(HANGS)))
+        answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or_else(|_| Ok(Told::only(HANGS)))
     }
 
     fn wait(at: &Path) -> Result<Told, Failure> {
@@ -57,7 +57,7 @@ impl Told {
         Ok(Told { counters: text(at, COUNTERS_XATTR)?, latencies: text(at, LATENCIES_XATTR)? })
     }
 
-    /// What one would say that is in this state and can't speak.
+    /// Metrics with only a state, for a mount that cannot reply.
     fn only(state: &str) -> Told {
         Told { counters: format!("state.{state} 1\n"), latencies: String::new() }
     }
@@ -74,7 +74,7 @@ impl Told {
         }
         page.gauge(
             "outrider_mount_works",
-            "Whether the mount works, or what it does instead",
+            "Whether the client is active; the label gives its state",
             &[(&[("state", state)], f64::from(u8::from(state == "mounted")))],
         );
         for (group, family, label, help) in [
@@ -82,14 +82,14 @@ impl Told {
                 "sent",
                 "outrider_mount_requests_sent_total",
                 "kind",
-                "Requests that the mount has sent to servers",
+                "Requests sent to servers, by kind",
             ),
-            ("mount", "outrider_mount_events_total", "event", "What has happened in the mount"),
+            ("mount", "outrider_mount_events_total", "event", "Events in the client, by kind"),
             (
                 "compaction",
                 "outrider_mount_compactions_total",
                 "event",
-                "What the mount has merged for the server",
+                "Compaction work that the client did for the leader",
             ),
         ] {
             let of = groups.iter().filter(|(of, ..)| *of == group);
@@ -100,8 +100,14 @@ impl Told {
         }
         for (_, name, value) in groups.iter().filter(|(of, ..)| *of == "file_locks") {
             let (family, help) = match *name {
-                "held" => ("outrider_mount_file_locks_held", "Locks that programs hold"),
-                "awaited" => ("outrider_mount_file_locks_awaited", "Locks that programs wait for"),
+                "held" => (
+                    "outrider_mount_file_locks_held",
+                    "flock and fcntl locks held through this mount",
+                ),
+                "awaited" => (
+                    "outrider_mount_file_locks_awaited",
+                    "flock and fcntl locks awaited through this mount",
+                ),
                 _ => continue,
             };
             page.gauge(family, help, &[(&[], *value)]);

@@ -10,12 +10,12 @@ use prometheus::proto::{
 use prometheus::{Encoder, TextEncoder};
 use std::time::Duration;
 
-/// Labels, and a value.
+/// The labels and the value of one sample.
 pub(super) type Sample<'a> = (&'a [(&'a str, &'a str)], f64);
 
-/// Families of metrics, all of one volume.
+/// The metric families of one volume.
 pub(super) struct Page {
-    /// Which volume it is.
+    /// The labels that identify the volume.
     volume: [(&'static str, String); 2],
     families: Vec<MetricFamily>,
 }
@@ -51,7 +51,7 @@ impl Page {
         self.families.push(family);
     }
 
-    /// What goes up and down.
+    /// Adds a gauge.
     pub(super) fn gauge(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
         let metric = |(labels, value): &Sample<'_>| {
             let mut gauge = Gauge::default();
@@ -64,7 +64,7 @@ impl Page {
         self.add(name, help, MetricType::GAUGE, metrics);
     }
 
-    /// What only grows, but for a new beginning.
+    /// Adds a counter.
     pub(super) fn counter(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
         let metric = |(labels, value): &Sample<'_>| {
             let mut counter = Counter::default();
@@ -77,7 +77,8 @@ impl Page {
         self.add(name, help, MetricType::COUNTER, metrics);
     }
 
-    /// How long operations took: the sum in nanoseconds, and how many were in each range.
+    /// Adds the latency histogram. Each item is an operation, its total time in nanoseconds, and
+    /// its count per bucket.
     pub(super) fn operations<'a>(&mut self, took: impl Iterator<Item = (&'a str, u64, Vec<u64>)>) {
         let metric = |(operation, sum_ns, counts): (&str, u64, Vec<u64>)| {
             let (mut buckets, mut count) = (Vec::new(), 0);
@@ -99,15 +100,15 @@ impl Page {
             metric
         };
         let metrics = took.map(metric).collect();
-        let help = "How long operations took, from the kernel's request to the answer";
+        let help = "Operation latency, from the kernel's request to the reply";
         self.add("outrider_mount_operation_seconds", help, MetricType::HISTOGRAM, metrics);
     }
 
-    /// The text.
+    /// Encodes the page.
     pub(super) fn text(&self) -> Vec<u8> {
         let mut text = Vec::new();
         let encoded = TextEncoder::new().encode(&self.families, &mut text);
-        encoded.expect("families with names and metrics, into memory");
+        encoded.expect("every family has a name and metrics");
         text
     }
 }

@@ -1,13 +1,4 @@
-//! `outrider locks --holders`: which processes of which hosts have locked a file, as the leader
-//! knows it.
-//!
-//! # Invariants
-//!
-//! * The file isn't opened, and nobody gets or loses a lock.
-//! * A mount that decides about the file alone is waited for no longer than [`PATIENCE`]. Then it
-//!   is named without its processes.
-//!
-//! What this module deliberately doesn't know: how the leader has a mount tell.
+//! `outrider locks --holders`: the processes on all hosts that hold or wait for locks on a file.
 
 use crate::admin::connection::{self, Asking, Target};
 use crate::admin::leader_status::cards;
@@ -30,23 +21,23 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long the leader may take to answer, and a mount to tell it.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// How soon the leader is asked again.
-const AGAIN: Duration = Duration::from_millis(2);
-/// The most that a leader knows of a file: locks, waits, and a mount for each of the two calls.
+/// Timeout for the leader's reply, and for a client to report its locks to the leader.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Retry interval while a client has not reported its locks.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum records for one file: its locks, its waiters, and one client each for flock and fcntl.
 const HOLDERS_MAX: usize = (Limits::LARGE.locks + Limits::LARGE.waits + 2) as usize;
 
-/// Who holds a lock, waits for one, or decides alone.
+/// A lock holder, a waiter, or a client that manages the file's locks alone.
 type Holder = Message<Ask>;
 
-/// Shows who has locked the file at this path, which is in the mount at `at`.
+/// Shows the lock holders of the file `path`, which is in the mount at `at`.
 pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     let name = path.display();
-    let file = path.metadata().map_err(|error| system(path, "look at", &error))?;
+    let file = path.metadata().map_err(|error| system(path, "access", &error))?;
     if !file.is_file() {
         return Err(Failure::new(format!(
-            "{name} is no regular file, and only those are locked on all hosts; name one"
+            "{name} is not a regular file; only regular files have cluster-wide locks"
         )));
     }
     let target = Target::find(at)?;
@@ -54,10 +45,10 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     let image = Image::open(&target.device)?;
     let volume = image.volume()?;
     let leader = connection::leader(&image, &volume)?
-        .ok_or_else(|| "there is none; start one with outrider server".to_owned());
+        .ok_or_else(|| "no server is running; start one with outrider server".to_owned());
     let (holders, cards) =
-        leader.and_then(|leader| inquire(&image, &volume, &leader, file.ino())).map_err(|why| {
-            Failure::new(format!("cannot ask the leader who has locked {name}: {why}"))
+        leader.and_then(|leader| query(&image, &volume, &leader, file.ino())).map_err(|why| {
+            Failure::new(format!("cannot query the leader for the lock holders of {name}: {why}"))
         })?;
     let shown: Vec<Value> = holders.iter().map(|holder| show(holder, &cards)).collect();
     match json {
@@ -66,43 +57,45 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     }
 }
 
-/// Asks until no mount has anything more to tell.
-fn inquire(
+/// Lists the holders and the client information, retrying until every client has reported.
+fn query(
     image: &Image,
     volume: &Super,
     leader: &Leader,
     ino: u64,
 ) -> Result<(Vec<Holder>, Vec<Card>), String> {
     let mut memory = Passing::default();
-    let mut asking =
+    let mut admin =
         Asking::connect(&mut memory, volume, &connection::prove(image, volume, leader)?)?;
-    // Its features are known when it has answered something.
-    asking.space()?;
-    if !asking.has(FEATURE_HOLDERS) {
-        return Err("its program is too old; run outrider locks --files on each host".to_owned());
+    // The leader's protocol features are known after its first reply.
+    admin.space()?;
+    if !admin.has(FEATURE_HOLDERS) {
+        return Err("its version is too old; run outrider locks --files on each host".to_owned());
     }
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
-        let holders = list(&mut asking, ino)?;
+        let holders = list(&mut admin, ino)?;
         if holders.iter().all(|holder| holder.what != Ask::Alone) || Instant::now() >= until {
-            return Ok((holders, cards(&mut asking)?));
+            return Ok((holders, cards(&mut admin)?));
         }
-        thread::sleep(AGAIN);
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// What the leader knows now: locks by their place in the file, then waits in their order.
-fn list(asking: &mut Asking<'_>, ino: u64) -> Result<Vec<Holder>, String> {
+/// The leader's current list: locks by file offset, then waiters in queue order.
+fn list(admin: &mut Asking<'_>, ino: u64) -> Result<Vec<Holder>, String> {
     let mut holders: Vec<Holder> = Vec::new();
     while holders.len() <= HOLDERS_MAX {
         let asked = HoldersRecord { ino: ino.into(), skip: (holders.len() as u64).into() };
-        let more = asking.ask(PATIENCE, &ClientRequest::Holders(asked), |answer| {
+        let more = admin.ask(TIMEOUT, &ClientRequest::Holders(asked), |answer| {
             let ServerAnswer::Holders(list) = answer else { return None };
             list.records().iter().map(|it| Holder::parse(it).ok()).collect::<Option<Vec<_>>>()
         })?;
         holders.extend(more.map_err(|error| match error {
-            ErrorCode::Busy => "it still waits for mounts, which outrider status names".to_owned(),
-            error => format!("it refuses ({error:?})"),
+            ErrorCode::Busy => {
+                "it is still recovering clients' locks; see outrider status".to_owned()
+            }
+            error => format!("request rejected ({error:?})"),
         })?);
         if holders.pop_if(|last| last.what == Ask::Reported).is_some() {
             let held = holders.partition_point(|holder| holder.what != Ask::Wait);
@@ -110,7 +103,7 @@ fn list(asking: &mut Asking<'_>, ino: u64) -> Result<Vec<Holder>, String> {
             return Ok(holders);
         }
     }
-    Err("its answer has no end".to_owned())
+    Err("its reply is too long".to_owned())
 }
 
 fn show(holder: &Holder, cards: &[Card]) -> Value {
@@ -134,22 +127,31 @@ fn show(holder: &Holder, cards: &[Card]) -> Value {
             Kind::Exclusive => "exclusive",
         }),
         "first": lock.map(|lock| lock.span.first),
-        // What fcntl(2) can't count beyond is the end, wherever that is.
+        // An end beyond the range of fcntl(2) means "to EOF".
         "last": lock.map(|lock| lock.span.last).filter(|last| *last < i64::MAX as u64),
         "client": client,
         "mounted_at": card.map(|card| plain(card.at())),
     })
 }
 
-/// A table of what [`show`] has made; nothing if there is nobody.
+/// Formats the values from [`show`] as a table; empty if there are none.
 fn page(holders: &[Value]) -> String {
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
         number => number.to_string(),
     };
-    let mut rows =
-        vec![heading(["STATE", "HOST", "PID", "CALL", "KIND", "FIRST", "LAST", "MOUNT", "AT"])];
+    let mut rows = vec![heading([
+        "STATE",
+        "HOST",
+        "PID",
+        "CALL",
+        "KIND",
+        "FIRST",
+        "LAST",
+        "CLIENT",
+        "MOUNT POINT",
+    ])];
     let holders = holders.iter().filter_map(Value::as_object);
     rows.extend(holders.map(|holder| holder.values().map(cell).collect()));
     let mut text = String::new();

@@ -1,9 +1,9 @@
-//! Items, as `outrider print` shows them: of a run, or of the whole volume.
+//! The items of one run or of the whole volume, as `outrider print` shows them.
 //!
 //! # Invariants
 //!
-//! * Runs are read block by block, a block of each at a time: memory doesn't grow with the items.
-//! * Of several items with one key the one in the newest run is shown, unless it is a tombstone.
+//! * `items` holds one block of each run at a time, so its memory does not grow with the items.
+//! * For each key, the item in the newest run is shown, unless it is a tombstone.
 
 use crate::cli::output;
 use crate::failure::Failure;
@@ -18,12 +18,12 @@ use outrider_core::format::run::{Items, RunBlock, Value as Stored};
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
 
-/// A run being read, item by item.
+/// A cursor over the items of a run.
 struct Reader<'v> {
     volume: &'v Volume,
     run: Run,
     block: Option<Box<Block>>,
-    /// Which block comes next, and which item of the present one.
+    /// The index of the next block; `item` is the index of the current item in `block`.
     next: u32,
     item: u16,
     last: Option<KeyBytes>,
@@ -34,7 +34,7 @@ impl<'v> Reader<'v> {
         Reader { volume, run: *run, block: None, next: 0, item: 0, last: None }
     }
 
-    /// Reads on until an item is there. False: there is none left.
+    /// Reads the next block if necessary. Returns false at the end of the run.
     fn fill(&mut self) -> Result<bool, Failure> {
         if self.block.as_ref().is_some_and(|block| self.item < Items::opened(block).count()) {
             return Ok(true);
@@ -46,23 +46,23 @@ impl<'v> Reader<'v> {
         let blkno = self.run.entry.extent().start().plus(self.next.into());
         let at = RunBlock { blkno, run: self.run.entry.run(), index: self.next };
         let block = self.volume.block(&self.run, self.next)?;
-        let damaged = |what| self.volume.damaged(blkno, what);
-        let items = Items::open(&block, &self.volume.found.volume(), &at).map_err(damaged)?;
+        let corrupt = |what| self.volume.damaged(blkno, what);
+        let items = Items::open(&block, &self.volume.found.volume(), &at).map_err(corrupt)?;
         if self.last.is_some_and(|last| last >= *items.get(0).0) {
-            return Err(damaged(Corruption::Order));
+            return Err(corrupt(Corruption::Order));
         }
         self.last = Some(*items.get(items.count() - 1).0);
         (self.block, self.next, self.item) = (Some(block), self.next + 1, 0);
         Ok(true)
     }
 
-    /// The item that [`fill`](Self::fill) has found.
+    /// The current item, after [`fill`](Self::fill).
     fn get(&self) -> Option<(&KeyBytes, Stored<'_>)> {
         Some(Items::opened(self.block.as_ref()?).get(self.item))
     }
 }
 
-/// Shows all items from one key to another.
+/// Prints all items with keys in `from..=to`.
 pub(in crate::cli) fn print(
     volume: &Volume,
     from: Key,
@@ -72,7 +72,7 @@ pub(in crate::cli) fn print(
     let (first, last) = (KeyBytes::from(from), KeyBytes::from(to));
     let mut runs = volume.runs()?;
     runs.retain(|run| run.entry.range().is_some_and(|range| range.0 <= last && first <= range.1));
-    // Newer ones first: lower levels, and in level 0 greater orders.
+    // Newest first: lower levels, and within level 0 higher orders.
     runs.sort_by_key(|run| (run.key.level, std::cmp::Reverse(run.key.order.get())));
     let mut readers: Vec<Reader<'_>> = runs.iter().map(|run| Reader::new(volume, run)).collect();
     let mut separator = "";
@@ -110,10 +110,10 @@ pub(in crate::cli) fn print(
     if json { output::put(b"\n  ]\n}\n") } else { Ok(()) }
 }
 
-/// The run of this number, with all its items.
+/// The run with this number, and all its items.
 pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Failure> {
     let mut runs = volume.runs()?;
-    // Runs of the manifest are shown also where journals can't be read.
+    // The manifest's runs can be shown even if the journals are unreadable.
     for journal in journals::read(volume, &volume.newest()?).unwrap_or_default() {
         runs.extend(journal.runs().enumerate().map(|(order, run)| journals::as_run(order, &run)));
     }
@@ -123,7 +123,8 @@ pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Fa
         .and_then(|number: u64| runs.iter().find(|run| run.entry.run().0 == number));
     let Some(run) = found else {
         let name = volume.image.name();
-        let what = format!("{name} has no run {number}; print {name} manifest shows which it has");
+        let what =
+            format!("{name} has no run {number}; outrider print {name} manifest lists the runs");
         return Err(Failure::new(what));
     };
     let mut value = run.show();
@@ -171,7 +172,7 @@ fn show(key: &Key, stored: &Stored<'_>) -> Value {
     Value::Object(fields)
 }
 
-/// What an item is called: stable.
+/// The name of an item's type. It appears in JSON, so it must not change.
 pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
     match item {
         ItemKey::MetaSeq { .. } => "meta-seq",

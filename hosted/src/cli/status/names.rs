@@ -1,26 +1,38 @@
-//! What hosts, mounts and times are called.
+//! Display names of hosts, clients, versions and durations.
 
+use super::version::Version;
 use outrider_core::format::quorum::HostId;
 use outrider_core::format::wire::message::{Card, ClientStatusRecord};
 use outrider_hosted::sys::host::show_id;
 use std::time::Duration;
 
-/// What hosts are called.
+/// The data from which hosts and clients are named.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Names {
-    /// This one, by each name that the volume may know it by.
+    /// Every ID by which the volume may know this host.
     pub(super) here: Vec<HostId>,
-    /// What the mounts say of themselves.
+    /// The information that the leader and its clients report about themselves.
     pub(super) cards: Vec<Card>,
 }
 
 impl Names {
-    /// What a mount says of itself.
+    /// The leader's version. From version 0.2 on, it lists itself under client ID 0.
+    pub(super) fn leader_version(&self) -> Version {
+        let own = self.cards.iter().find(|card| card.client.get() == 0);
+        own.map_or(Version::Unreported, Version::of)
+    }
+
+    /// A client's version.
+    pub(super) fn client_version(&self, client: &ClientStatusRecord) -> Version {
+        self.card(client).map_or(Version::Unknown, Version::of)
+    }
+
+    /// The information that a client has reported.
     pub(super) fn card(&self, client: &ClientStatusRecord) -> Option<&Card> {
         self.cards.iter().find(|card| card.client == client.client)
     }
 
-    /// A mount's host.
+    /// The name of a client's host.
     pub(super) fn host(&self, client: &ClientStatusRecord) -> String {
         let name = self.card(client).map(|card| plain(card.host())).filter(|name| !name.is_empty());
         name.unwrap_or_else(|| match self.here.contains(&HostId(client.host_id)) {
@@ -29,20 +41,20 @@ impl Names {
         })
     }
 
-    /// A mount, and where it is.
+    /// A client's ID, host and mount point.
     pub(super) fn mount(&self, client: &ClientStatusRecord) -> String {
         let at = self.card(client).map(|card| plain(card.at())).filter(|at| !at.is_empty());
         let at = at.map_or(String::new(), |at| format!(":{at}"));
-        format!("mount {} on {}{at}", client.client, self.host(client))
+        format!("client {} on {}{at}", client.client, self.host(client))
     }
 }
 
-/// What others call something, as text that does nothing to a terminal.
+/// Converts untrusted bytes to text that is safe for a terminal.
 pub(in crate::cli) fn plain(bytes: &[u8]) -> String {
     outrider_hosted::sys::escape::plain(String::from_utf8_lossy(bytes))
 }
 
-/// A time as people say it.
+/// Formats a duration.
 pub(super) fn span(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);

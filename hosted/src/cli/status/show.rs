@@ -1,10 +1,8 @@
-//! The status of a volume as people read it: the verdict, then who serves it, who has mounted it,
-//! and who waits for whom.
-//!
-//! What this module deliberately doesn't know: how any of it is found out.
+//! The text form of the status: the verdict, then tables of servers, clients and lock waits.
 
 use super::names::{Names, plain, span};
 use super::verdict::{Picture, State, Verdict};
+use super::version::Version;
 use crate::admin::leader_status::Answer;
 use crate::admin::local_mounts::{Answers, Here};
 use crate::cli::output::{heading, table};
@@ -20,10 +18,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-/// Waits that are shown.
+/// Maximum number of lock waits to show.
 const WAITS_SHOWN: usize = 10;
 
-/// The verdict in a line: what else is wrong follows below it.
+/// The state and the first reason on one line, then one line per further reason.
 pub(super) fn headline(verdict: &Verdict) -> String {
     let mut text = String::new();
     for (at, reason) in verdict.reasons.iter().enumerate() {
@@ -36,7 +34,7 @@ pub(super) fn headline(verdict: &Verdict) -> String {
     text
 }
 
-/// All of it.
+/// The full report.
 pub(super) fn page(
     volume: &Super,
     mounted: Option<&Path>,
@@ -55,21 +53,27 @@ pub(super) fn page(
     let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
 
     let answer = picture.leader.ok();
-    let mut rows = vec![heading(["SERVER", "ADDRESS", "STATE"])];
+    let mut rows = vec![heading(["SERVER", "ADDRESS", "VERSION", "FEATURES", "STATE"])];
     for voter in picture.voters {
         let leads = leader.filter(|leader| leader.term.slot() == voter.slot.number());
         let state = match (answer, leads, voter.standing) {
             (Some(answer), Some(_), _) => {
                 let time = span(Duration::from_millis(answer.status.leading_ms));
-                format!("leads, for {time}")
+                format!("leader for {time}")
             }
-            (.., Standing::New) => "has never run".to_owned(),
-            (.., Standing::Stopped) => "stopped".to_owned(),
-            (.., Standing::Runs) => "stands by".to_owned(),
-            (.., Standing::Silent) => "has ended".to_owned(),
-            (.., Standing::Damaged) => "its block is damaged".to_owned(),
+            (.., Standing::New) => "never started".to_owned(),
+            (.., Standing::Stopped) => "shut down".to_owned(),
+            (.., Standing::Runs) => "standby".to_owned(),
+            (.., Standing::Silent) => "down".to_owned(),
+            (.., Standing::Damaged) => "corrupt quorum block".to_owned(),
         };
-        rows.push(vec![voter.slot.number().to_string(), voter.at.to_string(), state]);
+        // Only the leader reports its version: a quorum block has no field for it.
+        let [version, features] = match answer.and(leads) {
+            Some(_) => picture.names.leader_version().cells(),
+            None => Version::Unknown.cells(),
+        };
+        let (slot, at) = (voter.slot.number().to_string(), voter.at.to_string());
+        rows.push(vec![slot, at, version, features, state]);
     }
     table(&mut text, &rows);
     if let Some(answer) = answer {
@@ -79,7 +83,7 @@ pub(super) fn page(
     self::journals(&mut text, journals, picture);
     file_locks(&mut text, picture.mounts_here);
     if verdict.state == State::Down && answer.is_none() {
-        text.push_str("\nWho has mounted it is known to the server that leads.\n");
+        text.push_str("\nClients cannot be listed without a leader.\n");
     }
     text
 }
@@ -88,19 +92,21 @@ fn mounts(text: &mut String, answer: &Answer, names: &Names) {
     if answer.clients.is_empty() {
         return;
     }
-    let mut rows = vec![heading(["MOUNT", "HOST", "AT", "STATE"])];
+    let mut rows = vec![heading(["CLIENT", "HOST", "MOUNT POINT", "VERSION", "FEATURES", "STATE"])];
     for client in &answer.clients {
         let left = span(Duration::from_millis(client.awaited_ms.get().into()));
         let is_up = client.is_connected();
         let state = match ClientStanding::parse(client.standing) {
-            Some(ClientStanding::Greeting) => "comes".to_owned(),
-            Some(ClientStanding::Mounted) if is_up => "works".to_owned(),
-            Some(ClientStanding::Mounted) => format!("silent, cut off in {left}"),
-            Some(ClientStanding::Leaving) => "leaves".to_owned(),
-            Some(ClientStanding::Evicting | ClientStanding::Evicted) | None => "cut off".to_owned(),
+            Some(ClientStanding::Greeting) => "joining".to_owned(),
+            Some(ClientStanding::Mounted) if is_up => "active".to_owned(),
+            Some(ClientStanding::Mounted) => format!("unresponsive, eviction in {left}"),
+            Some(ClientStanding::Leaving) => "leaving".to_owned(),
+            Some(ClientStanding::Evicting | ClientStanding::Evicted) | None => "evicted".to_owned(),
         };
         let at = names.card(client).map_or(String::new(), |card| plain(card.at()));
-        rows.push(vec![client.client.to_string(), names.host(client), at, state]);
+        let [version, features] = names.client_version(client).cells();
+        let (id, host) = (client.client.to_string(), names.host(client));
+        rows.push(vec![id, host, at, version, features, state]);
     }
     text.push('\n');
     table(text, &rows);
@@ -111,13 +117,13 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
         return;
     }
     let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
-    let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNSENT"])];
+    let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNCOMMITTED"])];
     for journal in journals {
         let card = picture.names.cards.iter().find(|card| card.client.get() == journal.client.0);
         let clock_ms = card.map_or(picture.clock_ms, |card| card.clock_ms.get());
         let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
         rows.push(vec![
-            format!("mount {}", journal.client),
+            format!("client {}", journal.client),
             bytes(journal.blocks.len()),
             bytes(journal.blocks_filled()),
             age.map_or("-".to_owned(), |age| span(Duration::from_millis(age))),
@@ -127,7 +133,7 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
     table(text, &rows);
 }
 
-/// What programs lock by flock and fcntl, at the mounts of this host where they do.
+/// Appends the counts of flock and fcntl locks for each local mount that has any.
 fn file_locks(text: &mut String, mounts: &[Here]) {
     let mut rows = vec![heading(["FILE LOCKS AT", "HELD", "AWAITED"])];
     for Here { at, answers } in mounts {
@@ -150,16 +156,16 @@ fn waits(text: &mut String, answer: &Answer) {
     if waits.is_empty() {
         return;
     }
-    let mut rows = vec![heading(["WAITS", "FOR", "SINCE", "TO"])];
+    let mut rows = vec![heading(["WAITER", "HOLDER", "WAITING", "REQUEST"])];
     for wait in waits.iter().take(WAITS_SHOWN) {
         let holder = match wait.holder.get() {
-            0 => "the server".to_owned(),
-            holder => format!("mount {holder}"),
+            0 => "the leader".to_owned(),
+            holder => format!("client {holder}"),
         };
         let since = span(Duration::from_millis(wait.waits_ms.get().into()));
         let what = if wait.wanted == 1 { "read" } else { "write" };
         let lock = Key::from(wait.name);
-        rows.push(vec![format!("mount {}", wait.waiter), holder, since, format!("{what} {lock}")]);
+        rows.push(vec![format!("client {}", wait.waiter), holder, since, format!("{what} {lock}")]);
     }
     text.push('\n');
     table(text, &rows);

@@ -1,17 +1,15 @@
-//! What is wrong with a volume, and what to do about it: the worst first.
+//! The health verdict: a volume's problems with their remedies, worst first.
 //!
-//! | state | means |
+//! | state | meaning |
 //! |---|---|
-//! | healthy | nobody waits, and another server can take over if there is one |
-//! | degraded | files can be used, but somebody waits, or soon will, or a server is missing |
-//! | down | nobody can use files that are not in a mount's memory |
+//! | healthy | no request is blocked, and every server that was started is running |
+//! | degraded | files are usable, but requests are blocked or soon will be, or a server is down |
+//! | down | only files that a client has cached are usable |
 //!
 //! # Invariants
 //!
-//! * Each reason says who or what it is about, and what ends it.
-//! * What passes by itself within seconds is no reason.
-//!
-//! What this module deliberately doesn't know: how any of it is found out, and shown.
+//! * Each reason names its subject and the remedy.
+//! * A condition that clears by itself within seconds is not reported.
 
 use super::names::{Names, span};
 use crate::admin::leader_status::Answer;
@@ -24,18 +22,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Who waits for so long waits for something that is wrong.
+/// A lock wait of this length is reported.
 const LONG_WAIT: Duration = Duration::from_secs(5);
-/// A device that takes so long for a block is slow.
+/// A block read of this length marks the device as slow.
 const SLOW_READ: Duration = Duration::from_millis(500);
-/// Clocks that differ by so much are told of.
-const CLOCKS_APART: Duration = Duration::from_secs(5);
-/// A volume is nearly full from so many hundredths on.
+/// Clock skew of this size is reported.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
+/// The usage, in percent, from which a volume is nearly full.
 const NEARLY_FULL: u64 = 95;
 /// A volume with fewer free blocks is full. Commits and compactions vary the count by up to this.
 const FULL_BLOCKS: u64 = 256;
 
-/// How a volume is.
+/// The health of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
     Healthy,
@@ -44,7 +42,7 @@ pub(super) enum State {
 }
 
 impl State {
-    /// What people and programs call it.
+    /// The state's name in text and JSON.
     pub(super) fn name(self) -> &'static str {
         match self {
             State::Healthy => "healthy",
@@ -53,50 +51,50 @@ impl State {
         }
     }
 
-    /// As monitoring counts: 0 well, 1 a warning, 2 critical.
+    /// The monitoring exit code: 0 OK, 1 warning, 2 critical.
     pub(super) fn severity(self) -> u8 {
         self as u8
     }
 }
 
-/// What was found out.
+/// The observations on which a verdict is based.
 #[derive(Debug, Clone)]
 pub(super) struct Picture<'a> {
-    /// The device, as commands take it.
+    /// The device, as it is passed to commands.
     pub(super) device: &'a str,
-    /// What the leader says, or why none does.
+    /// The leader's status, or the reason why there is none.
     pub(super) leader: Result<&'a Answer, &'a str>,
     pub(super) voters: &'a [Voter],
     /// This host's mounts.
     pub(super) mounts_here: &'a [Here],
-    /// How long the device took for a block, at the longest.
+    /// The latency of the slowest block read.
     pub(super) slowest_read: Duration,
     pub(super) names: Names,
-    /// What this host's clock says: milliseconds since 1970, in UTC.
+    /// This host's time in milliseconds since the Unix epoch.
     pub(super) clock_ms: u64,
 }
 
-/// How it is, and why.
+/// A volume's state and the reasons for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Verdict {
     pub(super) state: State,
-    /// What is wrong, the worst first. If nothing is, what works.
+    /// The problems, worst first; or a summary if there are none.
     pub(super) reasons: Vec<String>,
 }
 
-/// Judges it.
+/// Derives the verdict from the observations.
 pub(super) fn judge(picture: &Picture<'_>) -> Verdict {
     let (mut down, mut degraded) = (Vec::new(), Vec::new());
     match picture.leader {
-        // A server without its device can't lead.
+        // A slow device can be the reason why there is no leader.
         Err(why) => down.extend(slow(picture).into_iter().chain([why.to_owned()])),
         Ok(answer) => {
             down.extend(recovery(picture, answer));
-            down.extend(damaged(picture));
+            down.extend(corrupt(picture));
             degraded.extend(full(answer));
             degraded.extend(broken(picture));
             degraded.extend(waits(picture, answer));
-            degraded.extend(silent(picture, answer));
+            degraded.extend(unresponsive(picture, answer));
             degraded.extend(evicted(picture, answer));
             degraded.extend(missing(picture));
             degraded.extend(slow(picture));
@@ -111,26 +109,26 @@ pub(super) fn judge(picture: &Picture<'_>) -> Verdict {
     };
     down.append(&mut degraded);
     if let (true, Ok(answer)) = (down.is_empty(), picture.leader) {
-        down.push(works(answer));
+        down.push(summary(answer));
     }
     Verdict { state, reasons: down }
 }
 
-/// Why nobody leads, and what to do. A leader may have been there, and ended.
+/// Explains why there is no leader, with the remedy. `has_led`: a quorum block still names one.
 pub(super) fn unserved(device: &str, voters: &[Voter], has_led: bool) -> String {
     let find = |standing| voters.iter().find(|voter| voter.standing == standing);
     if let Some(voter) = find(Standing::Damaged) {
-        return format!("no server can be elected: {}", cure(device, voter));
+        return format!("no server can be elected: {}", remedy(device, voter));
     }
     if let Some(voter) = find(Standing::Runs) {
         return format!(
-            "no server leads, though that of slot {} runs; another look in some seconds may find \
-             it elected, and its log says what keeps it",
+            "there is no leader, but the server of slot {} is running; retry in a few seconds, or \
+             see its log",
             voter.slot
         );
     }
     let Some(voter) = find(Standing::Silent).or(voters.first()) else {
-        return "no server listens".to_owned();
+        return "no server is running".to_owned();
     };
     let (slot, at) = (voter.slot, SocketAddr::from(voter.at).ip());
     let copy = match has_led {
@@ -138,41 +136,41 @@ pub(super) fn unserved(device: &str, voters: &[Voter], has_led: bool) -> String 
         false => String::new(),
     };
     format!(
-        "no server listens; start one: on the host with {at} it is `outrider server --slot {slot} \
-         {device}`, or its service{copy}"
+        "no server is running; on the host with address {at}, run `outrider server --slot {slot} \
+         {device}` or start its service{copy}"
     )
 }
 
-/// What a server is needed for whose block is damaged.
-fn cure(device: &str, voter: &Voter) -> String {
+/// The remedy for a corrupt quorum block.
+fn remedy(device: &str, voter: &Voter) -> String {
     let (slot, at) = (voter.slot, voter.at);
     format!(
-        "the block of slot {slot}, at {at}, is damaged; make sure that no other server of that \
-         slot runs, and start it there with `outrider server --slot {slot} --fenced any {device}`: \
-         within some minutes it has written the block anew"
+        "the quorum block of slot {slot} ({at}) is corrupt; make sure that no other server of that \
+         slot is running, then run `outrider server --slot {slot} --fenced any {device}` there, \
+         which rewrites the block within minutes"
     )
 }
 
-/// Blocks that may hide that another server leads: nothing is durable until they are whole.
-fn damaged(picture: &Picture<'_>) -> Vec<String> {
-    let damaged = picture.voters.iter().filter(|voter| voter.standing == Standing::Damaged);
-    damaged
-        .map(|voter| format!("nothing becomes durable: {}", cure(picture.device, voter)))
+/// Corrupt quorum blocks. One may hide another leader, so no commit is confirmed until it is valid.
+fn corrupt(picture: &Picture<'_>) -> Vec<String> {
+    let corrupt = picture.voters.iter().filter(|voter| voter.standing == Standing::Damaged);
+    corrupt
+        .map(|voter| format!("changes cannot become durable: {}", remedy(picture.device, voter)))
         .collect()
 }
 
-/// What there is to say of a healthy volume.
-fn works(answer: &Answer) -> String {
+/// The summary of a healthy volume.
+fn summary(answer: &Answer) -> String {
     let mounts = match answer.clients.len() {
-        0 => "no mounts".to_owned(),
-        1 => "1 mount works".to_owned(),
-        many => format!("{many} mounts work"),
+        0 => "no clients".to_owned(),
+        1 => "1 client active".to_owned(),
+        many => format!("{many} clients active"),
     };
     let bytes = answer.space.blocks.saturating_mul(BLOCK_BYTES as u64);
-    format!("{mounts}, {}% of {} is used", used(answer), size::show(bytes))
+    format!("{mounts}, {}% of {} used", used(answer), size::show(bytes))
 }
 
-/// Hundredths of the volume that are used.
+/// The volume's usage in percent.
 fn used(answer: &Answer) -> u64 {
     let (all, free) = (answer.space.blocks.max(1), answer.space.blocks_free);
     u64::try_from(u128::from(all.saturating_sub(free)) * 100 / u128::from(all)).unwrap_or(100)
@@ -182,7 +180,7 @@ fn millis(ms: u32) -> Duration {
     Duration::from_millis(ms.into())
 }
 
-/// Mounts that a new leader waits for before it grants anything.
+/// The clients whose locks a new leader must recover before it grants any.
 fn recovery(picture: &Picture<'_>, answer: &Answer) -> Option<String> {
     let awaited = answer.clients.iter();
     let mut awaited = awaited.filter(|at| at.flags & ClientStatusRecord::RECOVERING != 0);
@@ -192,102 +190,101 @@ fn recovery(picture: &Picture<'_>, answer: &Answer) -> Option<String> {
         more => format!(" and {more} more"),
     };
     let until = match first.awaited_ms.get() {
-        0 => "that takes a moment".to_owned(),
-        ms => format!("it is silent, and cut off in {}", span(millis(ms))),
+        0 => "this should finish shortly".to_owned(),
+        ms => format!("it is unresponsive and will be evicted in {}", span(millis(ms))),
     };
     let name = picture.names.mount(first);
-    Some(format!("a new server waits for {name}{more} to say what it has locked: {until}"))
+    Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
 }
 
-/// This host's mounts that don't answer as they should.
+/// Local mounts that are dead, evicted or hung.
 fn broken(picture: &Picture<'_>) -> Vec<String> {
-    let say = |mount: &Here| {
+    let describe = |mount: &Here| {
         let at = mount.at.display();
         Some(match &mount.answers {
             Answers::Well { .. } => return None,
             Answers::Dead => format!(
-                "the mount at {at} has died: take it away with `umount -l {at}`, and mount it again"
+                "the mount at {at} is dead; remove it with `umount -l {at}` and mount it again"
             ),
             Answers::Errors => format!(
-                "the mount at {at} was given up, and gives nothing but errors: unmount it, and \
-                 mount it again"
+                "the mount at {at} was evicted and fails all requests; unmount it and mount it \
+                 again"
             ),
             Answers::Late(stopped) if stopped.is_empty() => format!(
-                "the mount at {at} hangs; the system's log may say what it waits for, and \
-                 `umount -f {at}` ends it"
+                "the mount at {at} is hung; see the system log, or abort it with `umount -f {at}`"
             ),
             Answers::Late(stopped) => {
                 let ids: Vec<String> = stopped.iter().map(u32::to_string).collect();
                 let ids = ids.join(" ");
                 format!(
-                    "the mount at {at} hangs, as its process is stopped; `kill -CONT {ids}` has it \
-                     go on"
+                    "the mount at {at} is hung because its process is paused; resume it with `kill \
+                     -CONT {ids}`"
                 )
             }
         })
     };
-    picture.mounts_here.iter().filter_map(say).collect()
+    picture.mounts_here.iter().filter_map(describe).collect()
 }
 
-/// Those who hold others up.
+/// Clients that have blocked other clients' lock requests for a long time.
 fn waits(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
-    let mut held_up: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
+    let mut blocked: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
     for wait in &answer.waits {
         if millis(wait.waits_ms.get()) >= LONG_WAIT && wait.holder.get() > 0 {
-            let (count, longest, ghost) = held_up.entry(wait.holder.get()).or_default();
+            let (count, longest, is_evicted) = blocked.entry(wait.holder.get()).or_default();
             *count += 1;
             *longest = (*longest).max(wait.waits_ms.get());
-            *ghost |= wait.flags & LockWaitRecord::GHOST != 0;
+            *is_evicted |= wait.flags & LockWaitRecord::GHOST != 0;
         }
     }
-    let say = |(holder, (count, longest, ghost)): (u64, (usize, u32, bool))| {
+    let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
         let client = answer.clients.iter().find(|client| client.client.get() == holder);
-        let name = client.map_or(format!("mount {holder}"), |client| picture.names.mount(client));
+        let name = client.map_or(format!("client {holder}"), |client| picture.names.mount(client));
         let what = match count {
-            1 => "a request".to_owned(),
+            1 => "1 request".to_owned(),
             many => format!("{many} requests"),
         };
-        let cure = match client {
-            _ if ghost => "it was cut off, and what it could write to stays locked until it is \
-                           known to be gone"
-                .to_owned(),
+        let remedy = match client {
+            _ if is_evicted => {
+                "it is evicted, and its writable ranges stay locked until it is fenced".to_owned()
+            }
             Some(client) if client.is_connected() => {
-                "see what its host is busy with, or unmount it there".to_owned()
+                "check the load on its host, or unmount it there".to_owned()
             }
             Some(client) => {
                 let left = span(millis(client.awaited_ms.get()));
-                format!("it is silent, and cut off in {left}; is its host up?")
+                format!("it is unresponsive and will be evicted in {left}; is its host up?")
             }
-            None => "it is silent, and will be cut off".to_owned(),
+            None => "it is unresponsive and will be evicted".to_owned(),
         };
         format!(
-            "{name} holds up {what} of others, the longest for {}: {cure}",
+            "{name} blocks {what} of other clients, the oldest for {}: {remedy}",
             span(millis(longest))
         )
     };
-    held_up.into_iter().map(say).collect()
+    blocked.into_iter().map(describe).collect()
 }
 
-/// Mounts that are not heard.
-fn silent(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
-    let is_silent = |client: &&ClientStatusRecord| {
+/// Unresponsive clients.
+fn unresponsive(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
+    let is_unresponsive = |client: &&ClientStatusRecord| {
         client.standing == ClientStanding::Mounted as u8
             && !client.is_connected()
             && client.flags & ClientStatusRecord::RECOVERING == 0
     };
-    let say = |client: &ClientStatusRecord| {
+    let describe = |client: &ClientStatusRecord| {
         let name = picture.names.mount(client);
         let left = span(millis(client.awaited_ms.get()));
-        format!("{name} is silent, and cut off in {left}; is its host up?")
+        format!("{name} is unresponsive and will be evicted in {left}; is its host up?")
     };
-    answer.clients.iter().filter(is_silent).map(say).collect()
+    answer.clients.iter().filter(is_unresponsive).map(describe).collect()
 }
 
-/// Mounts that were cut off, and may still write.
+/// Evicted clients that are not fenced.
 fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
     let is_awaited =
         |client: &&ClientStatusRecord| client.is_out() && client.blocks_quarantined.get() > 0;
-    let say = |client: &ClientStatusRecord| {
+    let describe = |client: &ClientStatusRecord| {
         let name = picture.names.mount(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
         let (bytes, device, number) = (size::show(bytes), picture.device, client.client);
@@ -297,14 +294,14 @@ fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
             times => format!(". The fencing program has failed {times} times"),
         };
         format!(
-            "{name} was cut off, and {bytes} are kept back until it is known to be gone: boot its \
+            "{name} was cut off, and {bytes} are quarantined back until it is known to be gone: boot its \
              host, or switch it off and say `outrider fenced {device} {number}`{failed}"
         )
     };
-    answer.clients.iter().filter(is_awaited).map(say).collect()
+    answer.clients.iter().filter(is_awaited).map(describe).collect()
 }
 
-/// Hosts whose clocks say something else than this one's.
+/// Hosts whose clocks differ from this host's.
 fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
     let mut named = Vec::new();
     for client in &answer.clients {
@@ -312,12 +309,12 @@ fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
             continue;
         };
         let apart = Duration::from_millis(clock.abs_diff(picture.clock_ms));
-        if clock > 0 && apart >= CLOCKS_APART {
+        if clock > 0 && apart >= CLOCK_SKEW_MAX {
             let (host, apart) = (picture.names.host(client), span(apart));
             let order = if clock < picture.clock_ms { "behind" } else { "ahead of" };
             named.push(format!(
-                "the clock of {host} is {apart} {order} this host's: times of files will be wrong; \
-                 have both set by NTP"
+                "the clock of {host} is {apart} {order} this host's, so file times will be wrong; \
+                 synchronize both with NTP"
             ));
         }
     }
@@ -326,44 +323,46 @@ fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
     named
 }
 
-/// Whether there is no room.
+/// Reports a full volume.
 fn full(answer: &Answer) -> Option<String> {
-    let kept = answer.status.blocks_quarantined.saturating_mul(BLOCK_BYTES as u64);
-    let kept = match kept {
+    let quarantined = answer.status.blocks_quarantined.saturating_mul(BLOCK_BYTES as u64);
+    let quarantined = match quarantined {
         0 => String::new(),
-        bytes => format!("; {} are kept back for mounts that were cut off", size::show(bytes)),
+        bytes => {
+            format!("; {} are quarantined back for mounts that were cut off", size::show(bytes))
+        }
     };
     let is_full = answer.space.blocks_free < FULL_BLOCKS;
-    is_full.then(|| format!("the volume is full: delete files, or use another volume{kept}"))
+    is_full.then(|| format!("the volume is full: delete files, or use another volume{quarantined}"))
 }
 
-/// Whether there soon is none.
+/// Reports a nearly full volume.
 fn nearly_full(answer: &Answer) -> Option<String> {
     let left = size::show(answer.space.blocks_free.saturating_mul(BLOCK_BYTES as u64));
     let is_near = used(answer) >= NEARLY_FULL && answer.space.blocks_free >= FULL_BLOCKS;
-    is_near.then(|| format!("the volume is nearly full, {left} are left: delete files"))
+    is_near.then(|| format!("the volume is nearly full ({left} free): delete files"))
 }
 
-/// A device that takes long.
+/// Reports a slow device.
 fn slow(picture: &Picture<'_>) -> Option<String> {
     let (device, took) = (picture.device, span(picture.slowest_read));
     (picture.slowest_read >= SLOW_READ).then(|| {
-        format!("{device} took {took} to read a block of 4 KiB; look at it, and what leads to it")
+        format!("{device} took {took} to read a 4 KiB block; check the device and the path to it")
     })
 }
 
-/// Servers that have ended without having been stopped.
+/// Servers that are down without a clean shutdown.
 fn missing(picture: &Picture<'_>) -> Vec<String> {
     let is_missing = |voter: &&Voter| voter.standing == Standing::Silent;
-    let say = |voter: &Voter| {
+    let describe = |voter: &Voter| {
         let (slot, device) = (voter.slot.number(), picture.device);
         format!(
-            "the server of slot {slot}, at {}, has ended, and can't take over: start it there with \
-             `outrider server --slot {slot} {device}`",
+            "the server of slot {slot} ({}) is down and cannot take over; run `outrider server \
+             --slot {slot} {device}` on its host",
             voter.at
         )
     };
-    picture.voters.iter().filter(is_missing).map(say).collect()
+    picture.voters.iter().filter(is_missing).map(describe).collect()
 }
 
 #[cfg(test)]

@@ -1,13 +1,11 @@
-//! Having a device or file: together with the others that use its volume, or alone.
+//! Acquiring a device or image file, either shared with the volume's other processes or
+//! exclusively.
 //!
 //! # Invariants
 //!
-//! * Who makes a volume, or configures it anew, has the device alone. Servers and mounts have it
-//!   together, and a block device so that other programs are refused as well: see
-//!   [`crate::volume::exclusive::open`].
-//! * Either kind is locked too, by flock(2), which is all there is for a file.
-//!
-//! What this module deliberately doesn't know: other hosts, and what the device is used for.
+//! * `mkfs` and `tune` hold the device exclusively. Servers and mounts share it, and keep other
+//!   programs off a block device: see [`crate::volume::exclusive::open`].
+//! * Both also take a flock(2) lock, which is the only protection for an image file.
 
 use super::holders::{System, has_strangers, number, users};
 use crate::failure::Failure;
@@ -17,7 +15,7 @@ use outrider_core::format::super_block::Super;
 use outrider_hal::Clock;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::host::claim_name;
-use outrider_hosted::sys::report::tell;
+use outrider_hosted::sys::log;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -26,21 +24,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a block device may be somebody else's before it counts as in use. Whoever looks at
-/// devices takes one for a moment: udev does whenever one was closed that was open for writing, and
-/// so after each of our own commands.
-const GLANCE: Duration = Duration::from_secs(5);
-/// How often it is tried again.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How long a block device may be busy before it counts as in use. Probing programs hold a device
+/// briefly: udev does after every close of a writable descriptor, so after each of our commands.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry interval for a busy device.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A device that is held together with others, until the process ends.
+/// A device that is shared with the volume's other processes until this process exits.
 pub(crate) struct Held {
     _lock: File,
     _claim: Option<Claim>,
 }
 
-/// Holds a device together with the others on this host that use its volume: nobody makes another
-/// volume on it meanwhile, or anything else.
+/// Shares a device with the volume's other processes on this host, so that it cannot be
+/// reformatted.
 pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
     let claim = match number(path) {
         Some(device) => claim(path, volume, device)?,
@@ -55,12 +52,12 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
     Ok(Held { _lock: file, _claim: claim })
 }
 
-/// A part in a block device. None if that is one path of several to the same, all of which the
-/// system holds already, or if only processes of this program hold it, or some that can't be seen:
-/// containers have names of their own.
+/// Joins or creates the exclusive open of a block device. Returns `None` if the device is one path
+/// of a multipath device, which the kernel already holds, or if its only holders are outrider
+/// processes or invisible ones: a container has its own socket namespace.
 fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Failure> {
     let name = claim_name(volume, device);
-    let until = BootClock.now().plus(GLANCE);
+    let until = BootClock.now().plus(BUSY_TIMEOUT);
     loop {
         let tried = Claim::try_take(path, &name).map_err(|error| system(path, "open", &error))?;
         let is_over = BootClock.now() >= until;
@@ -69,36 +66,38 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
             Tried::Refused => {
                 if let Some(whole) = System::default().multipath(device) {
                     let (part, whole) = (path.display(), whole.display());
-                    tell(&format!("{part} is one path of {whole}; name that, to have them all"));
+                    log::notice(&format!(
+                        "{part} is one path of {whole}; specify that device to use all paths"
+                    ));
                     return Ok(None);
                 }
                 if is_over && has_strangers(path) {
                     return Err(in_use(path));
                 }
                 if is_over {
-                    tell(&format!(
-                        "{} is held by another container, network namespace or user, and not for \
-                         this process: other programs may take it when those end",
+                    log::notice(&format!(
+                        "{} is held by another container, network namespace or user, not by this \
+                         process: other programs can open it once those exit",
                         path.display()
                     ));
                     return Ok(None);
                 }
             }
             Tried::Again if is_over => {
-                let (name, who) = (path.display(), users(path));
-                let who = who.unwrap_or_else(|| "another user's process".to_owned());
+                let (name, holders) = (path.display(), users(path));
+                let holders = holders.unwrap_or_else(|| "another user's process".to_owned());
                 return Err(Failure::new(format!(
-                    "{name} is shared by those who use it on this host, and none answers ({who}); \
-                     are they stopped? Let them go on, or end them"
+                    "{name} is held by processes on this host that do not respond ({holders}); if \
+                     they are paused, resume or kill them"
                 )));
             }
             Tried::Again => {}
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// Refuses a device that is read-only: it can be opened for writing all the same.
+/// Rejects a read-only device. Opening one for writing would succeed.
 pub(crate) fn check_writable(path: &Path, instead: &str) -> Result<(), Failure> {
     match number(path).filter(|device| System::default().is_read_only(*device)) {
         None => Ok(()),
@@ -112,7 +111,7 @@ pub(crate) fn check_writable(path: &Path, instead: &str) -> Result<(), Failure> 
     }
 }
 
-/// Opens a device for writing, and for nobody else. The file is made if `create` says so.
+/// Opens a device exclusively for writing. With `create`, creates the file.
 pub(crate) fn open_alone(path: &Path, create: bool) -> Result<File, Failure> {
     check_writable(path, "")?;
     let mut options = OpenOptions::new();
@@ -124,7 +123,7 @@ pub(crate) fn open_alone(path: &Path, create: bool) -> Result<File, Failure> {
         options.create_new(create).mode(0o600);
     }
     let file = when_free(path, "open", Errno::BUSY, || options.open(path))?;
-    // Closed and opened again it would be looked at again.
+    // Lock this descriptor: closing and reopening would trigger another udev probe.
     lock(path, &file, FlockOperation::NonBlockingLockExclusive)?;
     Ok(file)
 }
@@ -133,22 +132,22 @@ fn lock(path: &Path, file: &File, how: FlockOperation) -> Result<(), Failure> {
     when_free(path, "lock", Errno::WOULDBLOCK, || Ok(rustix::fs::flock(file, how)?))
 }
 
-/// Does what fails with `taken` while somebody else has the device. A file is never waited for.
+/// Retries `act` while it fails with `taken`. An image file gets no retries.
 fn when_free<T>(
     path: &Path,
     doing: &str,
     taken: Errno,
     act: impl Fn() -> io::Result<T>,
 ) -> Result<T, Failure> {
-    let patience = if number(path).is_some() { GLANCE } else { Duration::ZERO };
-    let until = BootClock.now().plus(patience);
+    let timeout = if number(path).is_some() { BUSY_TIMEOUT } else { Duration::ZERO };
+    let until = BootClock.now().plus(timeout);
     loop {
         match act() {
             Err(error) if error.raw_os_error() != Some(taken.raw_os_error()) => {
                 return Err(system(path, doing, &error));
             }
             Err(_) if BootClock.now() >= until => return Err(in_use(path)),
-            Err(_) => std::thread::sleep(PAUSE),
+            Err(_) => std::thread::sleep(RETRY_INTERVAL),
             Ok(done) => return Ok(done),
         }
     }
@@ -157,7 +156,7 @@ fn when_free<T>(
 fn in_use(path: &Path) -> Failure {
     let name = path.display();
     Failure::new(match users(path) {
-        Some(who) => format!("{name} is in use by {who}; stop what uses it first"),
+        Some(holders) => format!("{name} is in use by {holders}; stop what uses it first"),
         None => format!("{name} is in use; stop what uses it first"),
     })
 }

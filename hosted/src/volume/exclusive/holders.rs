@@ -1,12 +1,9 @@
-//! Who uses a device or a file on this host, in words.
+//! Finding and describing the users of a device or image file on this host.
 //!
 //! # Invariants
 //!
-//! * It ends at once: nothing is asked that could hang. Of the files that processes have open only
-//!   names are read, and below /dev the numbers that the kernel knows: anything may be mounted in
-//!   /dev/shm.
-//!
-//! What this module deliberately doesn't know: whether that is a reason to refuse something.
+//! * Nothing here can block on a file system. Of other processes' open files only the link targets
+//!   are read, and under /dev the cached device numbers: anything may be mounted in /dev/shm.
 
 use outrider_hosted::sys::mountinfo::mounts;
 use outrider_hosted::sys::procfs::Process;
@@ -16,14 +13,14 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Those that are named; the others are counted.
+/// Maximum number of users to name. The rest are counted.
 const NAMED: usize = 3;
 
-/// What the system tells of those who use block devices.
+/// The kernel's view of block device users, in sysfs and procfs.
 pub(crate) struct System {
-    /// Where sysfs is.
+    /// The mount point of sysfs.
     pub(crate) sys: PathBuf,
-    /// Where proc is.
+    /// The mount point of procfs.
     pub(crate) proc: PathBuf,
 }
 
@@ -33,10 +30,10 @@ impl Default for System {
     }
 }
 
-/// What processes of this program are called here, with their command behind it.
+/// The prefix of an outrider process's description. The subcommand follows it.
 const OURS: &str = "outrider ";
 
-/// All that use it, as far as the system tells this user.
+/// Describes all users of `path` that this user can see.
 fn all(path: &Path) -> Vec<String> {
     let system = System::default();
     let mut users = number(path).map_or_else(Vec::new, |device| system.of_device(device));
@@ -44,25 +41,25 @@ fn all(path: &Path) -> Vec<String> {
     users
 }
 
-/// Whether anything else than this program uses it.
+/// Whether anything other than outrider uses `path`.
 pub(crate) fn has_strangers(path: &Path) -> bool {
     all(path).iter().any(|user| !user.starts_with(OURS))
 }
 
-/// Whether processes of mounts use it.
+/// Whether a mount process uses `path`.
 pub(crate) fn has_mount(path: &Path) -> bool {
     let mount = format!("{OURS}mount ");
     System::default().processes(path).iter().any(|user| user.starts_with(&mount))
 }
 
-/// Processes of mounts that use it and are stopped, as by SIGSTOP.
+/// The mount processes that use `path` and are paused, as by SIGSTOP.
 pub(crate) fn stopped_mounts(path: &Path) -> Vec<u32> {
     let (system, mount) = (System::default(), format!("{OURS}mount"));
     let users = system.users(path).into_iter();
     users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
 }
 
-/// Who uses it: "A, B and 2 more".
+/// Describes the users of `path`, as in "A, B and 2 more".
 pub(crate) fn users(path: &Path) -> Option<String> {
     let mut users = all(path);
     let more = users.len().saturating_sub(NAMED);
@@ -86,12 +83,12 @@ impl System {
         maps.find_map(|map| Some(Path::new("/dev/mapper").join(self.dm(&map, "name")?)))
     }
 
-    /// Whether nobody can write to it.
+    /// Whether the device is read-only.
     pub(crate) fn is_read_only(&self, device: u64) -> bool {
         text(&self.block(device).join("ro")).is_some_and(|ro| ro != "0")
     }
 
-    /// What the kernel itself uses it for.
+    /// Describes the kernel's uses of the device: file systems and stacked devices.
     fn of_device(&self, device: u64) -> Vec<String> {
         let numbers = self.with_partitions(device);
         let mounted = mounts().unwrap_or_default().into_iter();
@@ -119,18 +116,18 @@ impl System {
         numbers
     }
 
-    /// Devices that are made of this one: RAID, LVM, multipath, encryption.
+    /// Devices stacked on this one: RAID, LVM, multipath, encryption.
     fn layers(&self, device: u64) -> Vec<String> {
         let holders = fs::read_dir(self.block(device).join("holders")).into_iter().flatten();
         holders.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
-    /// What the device mapper says of a device of its own.
+    /// Reads an attribute of a device-mapper device.
     fn dm(&self, layer: &str, what: &str) -> Option<String> {
         text(&self.sys.join("block").join(layer).join("dm").join(what))
     }
 
-    /// Other processes that have it open, in words.
+    /// Describes the other processes that have `path` open.
     fn processes(&self, path: &Path) -> Vec<String> {
         let users = self.users(path).into_iter();
         users.map(|id| format!("{} (process {id})", self.command(id))).collect()
@@ -141,43 +138,42 @@ impl System {
         matches!(Process::at(self.proc.join(id.to_string())).state(), Some('T' | 't'))
     }
 
-    /// Other processes that have it open.
+    /// The other processes that have `path` open.
     fn users(&self, path: &Path) -> Vec<u32> {
         let Ok(path) = path.canonicalize() else { return Vec::new() };
         let device = number(&path);
         let is_it = |descriptor: &Path| {
             fs::read_link(descriptor).is_ok_and(|name| match device {
                 None => name == path,
-                // Another name may have the same number.
+                // Another device node may have the same number.
                 Some(_) => name.starts_with("/dev") && known_number(descriptor) == device,
             })
         };
         // This process may have another id in this procfs than in its own pid namespace.
-        let own = fs::read_link(self.proc.join("self")).ok();
-        let own = own.and_then(|own| own.to_str()?.parse::<u32>().ok());
+        let own = Process::own_id(&self.proc);
         let others = Process::all(&self.proc).filter(|(id, _)| Some(*id) != own);
         let users = others.filter(|(_, process)| process.open_files().any(|link| is_it(&link)));
         users.map(|(id, _)| id).collect()
     }
 
-    /// What a process is called; of this program with the command. A process can call itself
-    /// anything, lines of its own included.
+    /// A process's name, with the subcommand for outrider. A process chooses its own name, so the
+    /// name is truncated and its control characters are replaced.
     fn command(&self, id: u32) -> String {
-        let line = fs::read(self.proc.join(format!("{id}/cmdline"))).unwrap_or_default();
-        let mut words = line.split(|byte| *byte == 0).map(String::from_utf8_lossy);
+        let process = Process::at(self.proc.join(id.to_string()));
+        let mut words = process.arguments().into_iter();
         let name = match (words.next(), words.next()) {
             (Some(program), Some(command))
                 if Path::new(&*program).file_name() == Some(OsStr::new("outrider")) =>
             {
                 format!("{OURS}{command}")
             }
-            _ => text(&self.proc.join(format!("{id}/comm"))).unwrap_or_default(),
+            _ => process.name().unwrap_or_default(),
         };
         name.chars().take(40).map(|c| if c.is_control() { '?' } else { c }).collect()
     }
 }
 
-/// The number of the block device that a descriptor in /proc leads to. Asks no file system.
+/// The number of the block device behind a descriptor link in /proc, from cached attributes.
 fn known_number(descriptor: &Path) -> Option<u64> {
     let known = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     let is_block = FileType::from_raw_mode(known.stx_mode.into()) == FileType::BlockDevice;
@@ -204,18 +200,18 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::path::{Path, PathBuf};
 
-    /// A system with these files and what they say.
+    /// A fake sysfs and procfs with these files and contents.
     fn system(root: &Path, files: &[(&str, &str)]) -> System {
-        for (name, says) in files {
+        for (name, contents) in files {
             let file = root.join(name);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
-            fs::write(file, says).unwrap();
+            fs::write(file, contents).unwrap();
         }
         System { sys: root.join("sys"), proc: root.join("proc") }
     }
 
     #[test]
-    fn devices_that_are_made_of_others_are_named() {
+    fn stacked_devices_are_named() {
         let dir = tempfile::tempdir().unwrap();
         let system = system(
             dir.path(),
@@ -243,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_are_named_as_they_were_started() {
+    fn processes_are_named_by_command_line() {
         let dir = tempfile::tempdir().unwrap();
         let system = system(
             dir.path(),

@@ -1,11 +1,8 @@
-//! Whether servers use a volume: those that run write their blocks, wherever they are.
+//! Detection of running servers on any host, by watching their quorum blocks.
 //!
 //! # Invariants
 //!
-//! * A server that runs writes at least twice in the time for which its block is watched.
-//!
-//! What this module deliberately doesn't know: who holds the device on this host, and mounts, which
-//! write no block.
+//! * A running server rewrites its block at least twice in the time for which it is watched.
 
 use crate::failure::Failure;
 use crate::volume::device::Image;
@@ -18,15 +15,15 @@ use outrider_hal::Block;
 use outrider_hosted::sys::host::earlier_name;
 use std::time::Duration;
 
-/// The blocks of all slots, as they were read at about one time.
+/// The quorum blocks of all slots, read at about the same time.
 pub(crate) struct QuorumBlocks([Box<Block>; SLOTS]);
 
 impl QuorumBlocks {
-    /// Reads them.
+    /// Reads the blocks from the device.
     pub(crate) fn read(image: &Image) -> Result<QuorumBlocks, Failure> {
         let blocks: Result<Vec<_>, _> =
             Slot::ALL.iter().map(|slot| image.read(slot.blkno(QUORUM_BLKNO))).collect();
-        Ok(QuorumBlocks(blocks?.try_into().expect("a block for each slot")))
+        Ok(QuorumBlocks(blocks?.try_into().expect("one block per slot")))
     }
 
     /// Each slot with its block.
@@ -34,22 +31,21 @@ impl QuorumBlocks {
         Slot::ALL.into_iter().zip(self.0.iter().map(Box::as_ref))
     }
 
-    /// What nobody need vouch for, the slot being locked: its last user has ended, which was this
-    /// host under the name that released programs give it.
+    /// The slot's last server, if it ran on this host under the host ID of version 0.1. The caller
+    /// holds the slot lock, which proves that this server has exited, so no manual fence is needed.
     pub(crate) fn ended_here(&self, volume: &Super, slot: Slot) -> Option<Vouched> {
         let (_, block) = self.iter().find(|(at, _)| *at == slot)?;
         let last = parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()??;
         (Some(last.host) == earlier_name(volume)).then_some(Vouched::Gone(last.incarnation))
     }
 
-    /// The newest commit that a voter has seen confirmed, with its term.
+    /// The newest commit that any server has seen confirmed, with its term.
     pub(crate) fn confirmed(&self, volume: &Super) -> (Term, CommitNo) {
         let ballot = |(slot, block)| parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()?;
         self.iter().filter_map(ballot).map(|ballot| ballot.confirmed).max().unwrap_or_default()
     }
 
-    /// Waits for two leases of this length, and reads them again: the slot of a server that has
-    /// written its block meanwhile, if there is one.
+    /// Waits for two leases and rereads the blocks. Returns a slot whose block changed, if any.
     pub(crate) fn writer(&self, image: &Image, lease_ms: u32) -> Result<Option<Slot>, Failure> {
         std::thread::sleep(Duration::from_millis(u64::from(lease_ms) * 2));
         let after = QuorumBlocks::read(image)?;
@@ -58,8 +54,8 @@ impl QuorumBlocks {
     }
 }
 
-/// The slot of a server that runs, on whichever host, if one does. Takes two leases, unless all
-/// have stopped in good order.
+/// The slot of a running server on any host, if there is one. Takes two leases, unless all servers
+/// were shut down cleanly.
 pub(crate) fn running_server(image: &Image, volume: &Super) -> Result<Option<Slot>, Failure> {
     let blocks = QuorumBlocks::read(image)?;
     let usual = volume.fields().limits.lease_ms.get();
@@ -67,7 +63,7 @@ pub(crate) fn running_server(image: &Image, volume: &Super) -> Result<Option<Slo
         Ok(None) => None,
         Ok(Some(ballot)) if ballot.state == State::Stopped => None,
         Ok(Some(ballot)) => Some(ballot.lease_ms),
-        // Whoever is in that slot writes it anew.
+        // A server in this slot would rewrite the block.
         Err(_) => Some(usual),
     };
     match blocks.iter().filter_map(lease_ms).max() {

@@ -6,21 +6,21 @@
 //! ```text
 //!   first                                    next
 //!     |  opens the device exclusively          |
-//!     |  listens at the claim's name           |  can't open it exclusively, and asks there
+//!   |  listens at the claim's name           |  gets EBUSY, and connects to that name
 //!     |<---------------------------------------|
 //!     |   the open file, the listening socket  |
-//!     |--------------------------------------->|  has what the first has
-//!   ends, however it does                      |  the device stays taken, and the next is answered
+//!   |--------------------------------------->|  now shares both
+//! exits, cleanly or not                      |  keeps the device, and serves later processes
 //! ```
 //!
 //! # Invariants
 //!
 //! * The device stays claimed from the first process to the last: the kernel closes the open file
 //!   only when no process has it.
-//! * Every process that has the open file also has the listening socket, and answers on it.
+//! * Every process that has the open file also has the listening socket, and served on it.
 //! * Descriptors are exchanged only with processes of the same user, or of root.
-//! * The socket has an abstract name, which released programs use too, and which any user can bind.
-//!   If another process has it, root listens in the [runtime directory](runtime_dir) instead, and
+//! * The socket has an abstract name, which version 0.1 uses too, and which any user can bind. If
+//!   another process has it, root listens in the [runtime directory](runtime_dir) instead, and
 //!   other users share nothing. The claim itself never depends on the name.
 
 use outrider_hosted::sys::host::runtime_dir;
@@ -42,17 +42,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long one who has the device may take to hand it on.
-const ANSWER: Duration = Duration::from_secs(2);
-/// The pause after a connection that the system couldn't give.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Timeout for a holder to pass the descriptors.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after a failed accept.
+const ACCEPT_DELAY: Duration = Duration::from_secs(1);
 
 /// How long an exiting process may keep the name after it has closed the device.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval for that.
 const BIND_DELAY: Duration = Duration::from_millis(20);
 
-/// A part in the device, until the process ends.
+/// A share in the exclusive open, held until the process exits.
 #[derive(Debug)]
 pub(crate) struct Claim(Arc<Shared>);
 
@@ -62,15 +62,15 @@ struct Shared {
     listener: UnixListener,
 }
 
-/// What trying to get a part has come to.
+/// The result of an attempt to claim a device.
 #[derive(Debug)]
 pub(crate) enum Tried {
-    /// It is here.
+    /// The device is claimed.
     Taken(Claim),
-    /// Somebody has the device who hands nothing on: another program, another user, or one in
-    /// another network namespace, where the name is another.
+    /// The holder does not share the device: it is another program, belongs to another user, or is
+    /// in another network namespace, which has its own socket names.
     Refused,
-    /// Somebody has it who would hand it on, and doesn't answer; or somebody is just leaving.
+    /// A holder that would share the device does not respond, or is exiting.
     Again,
 }
 
@@ -79,7 +79,7 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// If the device can't be opened, or the system has no sockets to give.
+    /// If the device cannot be opened, or a socket cannot be created.
     pub(crate) fn try_take(device: &Path, name: &str) -> io::Result<Tried> {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(OFlags::EXCL.bits().cast_signed());
@@ -93,8 +93,8 @@ impl Claim {
             Err(error) => return Err(error),
         };
         let shared = Arc::new(shared);
-        let answers = Arc::clone(&shared);
-        std::thread::Builder::new().name("claim".to_owned()).spawn(move || answer(&answers))?;
+        let served = Arc::clone(&shared);
+        std::thread::Builder::new().name("claim".to_owned()).spawn(move || serve(&served))?;
         Ok(Tried::Taken(Claim(shared)))
     }
 
@@ -105,8 +105,8 @@ impl Claim {
     }
 }
 
-/// The socket on which later processes ask. Only the holder of the exclusive open calls this, so
-/// any other socket of this name is stale or foreign.
+/// Creates the socket to which later processes connect. Only the holder of the exclusive open calls
+/// this, so any other socket of this name is stale or foreign.
 fn listen_at(name: &str) -> io::Result<UnixListener> {
     let (address, until) = (SocketAddr::from_abstract_name(name)?, Instant::now() + EXIT_TIMEOUT);
     while Instant::now() < until {
@@ -143,19 +143,19 @@ fn find_holder(name: &str) -> Option<UnixStream> {
     [private, public].into_iter().flatten().find_map(|address| {
         let stream = UnixStream::from(stream_socket().ok()?);
         // This also limits the wait for a listener whose backlog is full.
-        stream.set_write_timeout(Some(ANSWER)).ok()?;
+        stream.set_write_timeout(Some(HOLDER_TIMEOUT)).ok()?;
         connect(&stream, &address).ok()?;
         is_trusted(&stream).then_some(stream)
     })
 }
 
-/// Hands on what it has to whoever asks, as long as the process lives.
-fn answer(shared: &Shared) {
+/// Passes the descriptors to each process that connects, until this process exits.
+fn serve(shared: &Shared) {
     loop {
         match shared.listener.accept() {
-            // Who has gone again needs nothing.
-            Ok((asking, _)) => drop(send(shared, &asking)),
-            Err(_) => std::thread::sleep(PAUSE),
+            // A send fails only if the peer has disconnected.
+            Ok((peer, _)) => drop(send(shared, &peer)),
+            Err(_) => std::thread::sleep(ACCEPT_DELAY),
         }
     }
 }
@@ -166,21 +166,21 @@ fn is_trusted(other: &UnixStream) -> bool {
     socket_peercred(other).is_ok_and(|peer| peer.uid == own || peer.uid.is_root())
 }
 
-fn send(shared: &Shared, asking: &UnixStream) -> io::Result<()> {
-    if !is_trusted(asking) {
+fn send(shared: &Shared, peer: &UnixStream) -> io::Result<()> {
+    if !is_trusted(peer) {
         return Ok(());
     }
     let both = [shared.device.as_fd(), shared.listener.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&both));
-    sendmsg(asking, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(peer, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
-/// What somebody who has the device hands on. None if that ends, or takes too long.
+/// Receives the descriptors from a holder. Returns `None` if it exits or times out.
 fn receive(holder: &UnixStream) -> io::Result<Option<Shared>> {
-    holder.set_read_timeout(Some(ANSWER))?;
+    holder.set_read_timeout(Some(HOLDER_TIMEOUT))?;
     let mut byte = [0; 1];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);

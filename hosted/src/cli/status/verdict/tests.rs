@@ -1,4 +1,4 @@
-//! What is said of volumes that are well, and of some that are not.
+//! Verdicts for healthy and unhealthy volumes.
 
 use super::{Picture, State, judge, unserved};
 use crate::admin::leader_status::Answer;
@@ -14,11 +14,11 @@ use outrider_hal::Endpoint;
 use std::time::Duration;
 use zerocopy::FromZeros;
 
-/// What this host's clock says.
+/// This host's time.
 const NOON: u64 = 1_800_000_000_000;
 const HERE: [u8; 16] = [7; 16];
 
-/// A mount that works, on this host.
+/// An active client on this host.
 fn client(number: u64) -> ClientStatusRecord {
     let mut client = ClientStatusRecord::new_zeroed();
     client.client = number.into();
@@ -28,7 +28,7 @@ fn client(number: u64) -> ClientStatusRecord {
     client
 }
 
-/// Mount `waiter` waits for `holder`.
+/// A lock request of client `waiter` that waits for `holder`.
 fn wait(waiter: u64, holder: u64, seconds: u32) -> LockWaitRecord {
     let mut wait = LockWaitRecord::new_zeroed();
     (wait.waiter, wait.holder) = (waiter.into(), holder.into());
@@ -36,7 +36,7 @@ fn wait(waiter: u64, holder: u64, seconds: u32) -> LockWaitRecord {
     wait
 }
 
-/// Two mounts of a volume of 1 GiB that is half full.
+/// The status of a half-full 1 GiB volume with two clients.
 fn answer() -> Answer {
     let status = Status {
         term: Term::new(3, 0),
@@ -80,9 +80,9 @@ fn verdict(
     (verdict.state, verdict.reasons[0].clone())
 }
 
-/// That state, for a reason with these words in it.
+/// Asserts the state, and that the reason contains these words.
 #[track_caller]
-fn assert_says(found: &(State, String), state: State, words: &[&str]) {
+fn assert_verdict(found: &(State, String), state: State, words: &[&str]) {
     assert_eq!(found.0, state, "{}", found.1);
     for word in words {
         assert!(found.1.contains(word), "{word:?} is not in {:?}", found.1);
@@ -94,49 +94,49 @@ fn of(answer: &Answer) -> (State, String) {
 }
 
 #[test]
-fn a_volume_on_which_nobody_waits_is_healthy() {
+fn volume_without_long_waits_is_healthy() {
     let mut answer = answer();
-    // Locks change hands all the time.
+    // Short lock waits are normal.
     answer.waits.push(wait(4, 5, 1));
-    assert_says(&of(&answer), State::Healthy, &["2 mounts work", "50% of 1 GiB"]);
+    assert_verdict(&of(&answer), State::Healthy, &["2 clients active", "50% of 1 GiB"]);
     let voters = [voter(0, Standing::Runs), voter(1, Standing::Stopped), voter(2, Standing::New)];
     let found = verdict(Ok(&answer), &voters, Duration::ZERO);
-    assert_says(&found, State::Healthy, &["2 mounts"]);
+    assert_verdict(&found, State::Healthy, &["2 clients"]);
 }
 
 #[test]
-fn a_volume_that_nobody_serves_is_down() {
+fn volume_without_leader_is_down() {
     let voters = [voter(0, Standing::Silent)];
-    let found = verdict(Err("no server listens"), &voters, Duration::ZERO);
-    assert_says(&found, State::Down, &["no server listens"]);
+    let found = verdict(Err("no server is running"), &voters, Duration::ZERO);
+    assert_verdict(&found, State::Down, &["no server is running"]);
 }
 
 #[test]
-fn why_nobody_leads_says_what_to_start_and_where() {
-    let says = |standings: [Standing; 2], has_led, words: &[&str]| {
+fn missing_leader_names_server_to_start() {
+    let check = |standings: [Standing; 2], has_led, words: &[&str]| {
         let voters = [voter(0, standings[0]), voter(1, standings[1])];
         let why = unserved("/dev/sdb", &voters, has_led);
         words.iter().for_each(|word| assert!(why.contains(word), "{word:?} is not in {why:?}"));
         why
     };
     let start = "`outrider server --slot 1 /dev/sdb`";
-    let why = says([Standing::Stopped, Standing::Silent], false, &["no server listens", start]);
+    let why = check([Standing::Stopped, Standing::Silent], false, &["no server is running", start]);
     assert!(!why.contains("copy"));
-    says([Standing::New, Standing::Silent], true, &[start, "copy"]);
-    says([Standing::Stopped, Standing::New], false, &["`outrider server --slot 0 /dev/sdb`"]);
-    says([Standing::Runs, Standing::Silent], true, &["no server leads", "slot 0 runs"]);
-    let anew = "`outrider server --slot 1 --fenced any /dev/sdb`";
-    says([Standing::Runs, Standing::Damaged], false, &["can be elected", "slot 1", anew]);
-    // Who leads goes on, and promises nothing.
+    check([Standing::New, Standing::Silent], true, &[start, "copy"]);
+    check([Standing::Stopped, Standing::New], false, &["`outrider server --slot 0 /dev/sdb`"]);
+    check([Standing::Runs, Standing::Silent], true, &["there is no leader", "slot 0 is running"]);
+    let rewrite = "`outrider server --slot 1 --fenced any /dev/sdb`";
+    check([Standing::Runs, Standing::Damaged], false, &["can be elected", "slot 1", rewrite]);
+    // The leader keeps running, but confirms no commit.
     let voters = [voter(0, Standing::Runs), voter(1, Standing::Damaged)];
     let found = verdict(Ok(&answer()), &voters, Duration::ZERO);
-    assert_says(&found, State::Down, &["nothing becomes durable", "slot 1", anew]);
+    assert_verdict(&found, State::Down, &["cannot become durable", "slot 1", rewrite]);
 }
 
 #[test]
-fn mounts_of_this_host_that_do_not_answer_are_named() {
+fn broken_local_mounts_are_reported() {
     let (answer, voters) = (answer(), [voter(0, Standing::Runs)]);
-    let says = |answers, words: &[&str]| {
+    let check = |answers, words: &[&str]| {
         let mounts_here = &[Here { at: "/data".into(), answers }];
         let names = Names { here: vec![HostId(HERE)], cards: Vec::new() };
         let verdict = judge(&Picture {
@@ -148,62 +148,62 @@ fn mounts_of_this_host_that_do_not_answer_are_named() {
             names,
             clock_ms: NOON,
         });
-        assert_says(&(verdict.state, verdict.reasons[0].clone()), State::Degraded, words);
+        assert_verdict(&(verdict.state, verdict.reasons[0].clone()), State::Degraded, words);
     };
-    says(Answers::Dead, &["/data has died", "`umount -l /data`"]);
-    says(Answers::Errors, &["/data was given up", "unmount it"]);
-    says(Answers::Late(Vec::new()), &["/data hangs", "`umount -f /data`"]);
-    says(Answers::Late(vec![7, 9]), &["/data hangs", "`kill -CONT 7 9`"]);
+    check(Answers::Dead, &["/data is dead", "`umount -l /data`"]);
+    check(Answers::Errors, &["/data was evicted", "unmount it"]);
+    check(Answers::Late(Vec::new()), &["/data is hung", "`umount -f /data`"]);
+    check(Answers::Late(vec![7, 9]), &["/data is hung", "`kill -CONT 7 9`"]);
 }
 
 #[test]
-fn a_new_server_waits_for_what_is_locked() {
+fn lock_recovery_is_down() {
     let mut answer = answer();
     answer.clients[1].flags = ClientStatusRecord::RECOVERING;
     answer.clients[1].awaited_ms = 12_000.into();
-    let words = ["mount 5 on this host", "silent", "cut off in 12 s"];
-    assert_says(&of(&answer), State::Down, &words);
+    let words = ["client 5 on this host", "unresponsive", "evicted in 12 s"];
+    assert_verdict(&of(&answer), State::Down, &words);
 }
 
 #[test]
-fn who_holds_others_up_is_named() {
+fn blocking_client_is_reported() {
     let mut answer = answer();
     answer.clients[1].host_id = [0xab; 16];
     answer.waits = vec![wait(4, 5, 9), wait(6, 5, 34), wait(7, 5, 1), wait(5, 0, 40)];
-    let words = ["mount 5 on host abababab", "2 requests", "34 s", "its host"];
-    assert_says(&of(&answer), State::Degraded, &words);
+    let words = ["client 5 on host abababab", "2 requests", "34 s", "its host"];
+    assert_verdict(&of(&answer), State::Degraded, &words);
     answer.waits[0].flags = LockWaitRecord::GHOST;
-    assert_says(&of(&answer), State::Degraded, &["was cut off", "known to be gone"]);
+    assert_verdict(&of(&answer), State::Degraded, &["is evicted", "until it is fenced"]);
 }
 
 #[test]
-fn a_silent_mount_and_one_that_was_cut_off_are_named() {
+fn unresponsive_and_evicted_clients_are_reported() {
     let mut answer = answer();
     answer.clients[0].flags = 0;
     answer.clients[0].awaited_ms = 25_000.into();
-    assert_says(&of(&answer), State::Degraded, &["mount 4", "silent", "25 s"]);
+    assert_verdict(&of(&answer), State::Degraded, &["client 4", "unresponsive", "25 s"]);
     answer.clients[0].standing = ClientStanding::Evicted as u8;
     answer.clients[0].blocks_quarantined = 256.into();
     answer.clients[0].fences_failed = 2.into();
     let words = ["1 MiB", "`outrider fenced /dev/sdb 4`", "program has failed 2 times"];
-    assert_says(&of(&answer), State::Degraded, &words);
+    assert_verdict(&of(&answer), State::Degraded, &words);
 }
 
 #[test]
-fn a_volume_without_room_says_so() {
+fn full_volume_is_reported() {
     let mut answer = answer();
     answer.space.blocks_free = 1 << 13;
-    assert_says(&of(&answer), State::Degraded, &["nearly full", "32 MiB"]);
+    assert_verdict(&of(&answer), State::Degraded, &["nearly full", "32 MiB"]);
     answer.space.blocks_free = 0;
-    assert_says(&of(&answer), State::Degraded, &["is full: delete files"]);
-    // It comes before what is less urgent, and says what else there is to gain.
+    assert_verdict(&of(&answer), State::Degraded, &["is full: delete files"]);
+    // A full volume is reported first, together with the quarantined space.
     answer.clients[0].flags = 0;
     answer.status.blocks_quarantined = 256;
-    assert_says(&of(&answer), State::Degraded, &["is full", "1 MiB are kept back"]);
+    assert_verdict(&of(&answer), State::Degraded, &["is full", "1 MiB quarantined"]);
 }
 
 #[test]
-fn mounts_are_called_by_what_they_say_and_clocks_compared() {
+fn host_names_are_escaped_and_clock_skew_is_reported() {
     let mut answer = answer();
     let card = |client: u64, clock_ms| Card {
         client: client.into(),
@@ -211,19 +211,19 @@ fn mounts_are_called_by_what_they_say_and_clocks_compared() {
     };
     answer.cards = vec![card(4, NOON + 4000), card(5, NOON - 7_200_000)];
     let words = ["web1\\u001b[2J is 2 h 0 min behind this host's", "NTP"];
-    assert_says(&of(&answer), State::Degraded, &words);
+    assert_verdict(&of(&answer), State::Degraded, &words);
     answer.waits.push(wait(5, 4, 9));
-    assert_says(&of(&answer), State::Degraded, &["mount 4 on web1\\u001b[2J:/data holds up"]);
+    assert_verdict(&of(&answer), State::Degraded, &["client 4 on web1\\u001b[2J:/data blocks"]);
 }
 
 #[test]
-fn a_server_that_has_died_and_a_slow_device_are_named() {
+fn dead_server_and_slow_device_are_reported() {
     let voters = [voter(0, Standing::Runs), voter(1, Standing::Silent)];
     let found = verdict(Ok(&answer()), &voters, Duration::ZERO);
-    assert_says(&found, State::Degraded, &["slot 1", "`outrider server --slot 1 /dev/sdb`"]);
+    assert_verdict(&found, State::Degraded, &["slot 1", "`outrider server --slot 1 /dev/sdb`"]);
     let found = verdict(Ok(&answer()), &voters[..1], Duration::from_secs(3));
-    assert_says(&found, State::Degraded, &["/dev/sdb took 3 s"]);
-    // It is why nobody leads.
-    let found = verdict(Err("no server leads"), &voters[..1], Duration::from_secs(3));
-    assert_says(&found, State::Down, &["/dev/sdb took 3 s"]);
+    assert_verdict(&found, State::Degraded, &["/dev/sdb took 3 s"]);
+    // A slow device is reported before the missing leader that it causes.
+    let found = verdict(Err("there is no leader"), &voters[..1], Duration::from_secs(3));
+    assert_verdict(&found, State::Down, &["/dev/sdb took 3 s"]);
 }
