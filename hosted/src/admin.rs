@@ -1,9 +1,13 @@
 //! Clients of a running leader and of a running mount, for the admin commands.
 
+pub(crate) mod check;
 pub(crate) mod connection;
 pub(crate) mod leader_status;
 pub(crate) mod local_mounts;
+pub(crate) mod lock_holders;
 pub(crate) mod metrics;
+pub(crate) mod paths;
 pub(crate) mod pin;
 pub(crate) mod remount;
+pub(crate) mod unmount;
 pub(crate) mod virtual_xattr;

@@ -29,12 +29,22 @@ mod walk_inodes;
 mod watchdog;
 
 use crate::failure::Failure;
+use crate::volume::features;
 use clap::{Parser, Subcommand};
+use outrider_core::format::super_block::INCOMPAT_KNOWN;
 use std::path::PathBuf;
+use std::sync::LazyLock;
+
+/// The text of `--version`.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let features = features::names(INCOMPAT_KNOWN).join(", ");
+    format!("{}\nvolume features: {features}", env!("CARGO_PKG_VERSION"))
+});
 
 /// A cluster file system on one shared block device.
 #[derive(Debug, Parser)]
-#[command(name = "outrider", version, max_term_width = 100, subcommand_required = true)]
+#[command(name = "outrider", version, long_version = LONG_VERSION.as_str())]
+#[command(max_term_width = 100, subcommand_required = true)]
 pub(crate) struct Program {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -67,34 +77,6 @@ pub(crate) enum Command {
     Watchdog(watchdog::Options),
     Completions(man_pages::CompletionsOptions),
     Man(man_pages::ManOptions),
-}
-
-impl Command {
-    /// What they are called.
-    pub(crate) const NAMES: [&str; 22] = [
-        "mkfs",
-        "print",
-        "probe",
-        "check",
-        "tune",
-        "server",
-        "mount",
-        "umount",
-        "fenced",
-        "status",
-        "df",
-        "stat",
-        "statfs",
-        "counters",
-        "locks",
-        "log-level",
-        "metrics",
-        "walk-inodes",
-        "changes",
-        "ino-path",
-        "completions",
-        "man",
-    ];
 }
 
 impl Command {

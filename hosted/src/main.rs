@@ -1,12 +1,12 @@
-//! The program `outrider`.
+//! The `outrider` program.
 //!
 //! # Invariants
 //!
-//! * Every error is one line on stderr that names what to do, and a status that isn't 0.
-//! * Called as `mkfs.outrider`, `fsck.outrider`, `mount.outrider` or `umount.outrider` it is the
-//!   command of that name, so that `mkfs -t`, `fsck -t`, `mount -t` and fstab work. As the mount
-//!   helper it has the exit codes and the default flags of mount(8). For a mounted volume, mount(8)
-//!   and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
+//! * Every error is one line on stderr, with the remedy, and a non-zero exit code.
+//! * Invoked as `mkfs.outrider`, `fsck.outrider`, `mount.outrider` or `umount.outrider`, it runs
+//!   the command of that name, so that `mkfs -t`, `fsck -t`, `mount -t` and fstab work. As the
+//!   mount helper it has the exit codes and the default flags of mount(8). For a mounted volume,
+//!   mount(8) and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
 //!   `fuseblk.outrider`.
 
 mod admin;
@@ -17,9 +17,9 @@ mod size;
 mod volume;
 
 use crate::failure::{Failure, USAGE};
-use clap::Parser;
 use clap::error::ErrorKind;
-use cli::{Command, Program, output};
+use clap::{CommandFactory, Parser};
+use cli::{Program, output};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use std::ffi::OsString;
@@ -28,24 +28,24 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     log::init();
-    let words: Vec<OsString> = std::env::args_os().collect();
-    let status = match called(&words) {
-        Some(name) if is_helper(name, "mount") => to_mount(run(words)),
-        Some(_) | None => run(words),
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let status = match program_name(&args) {
+        Some(name) if is_helper(name, "mount") => mount_exit_code(run(args)),
+        Some(_) | None => run(args),
     };
     log::flush();
     ExitCode::from(status)
 }
 
-/// Does what a command line says; the status.
-fn run(words: Vec<OsString>) -> u8 {
-    let words = spelled_out(words);
-    let done = match Program::try_parse_from(&words) {
+/// Runs a command line and returns the exit code.
+fn run(args: Vec<OsString>) -> u8 {
+    let args = expand_helper(args);
+    let done = match Program::try_parse_from(&args) {
         Ok(program) => cli::run(program),
-        Err(said) if matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
-            output::put(said.to_string().as_bytes()).map(|()| 0)
+        Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
+            output::put(help.to_string().as_bytes()).map(|()| 0)
         }
-        Err(error) => return refuse(&error, &words),
+        Err(error) => return usage_error(&error, &args),
     };
     done.unwrap_or_else(|Failure { status, what }| {
         log::flush();
@@ -54,8 +54,8 @@ fn run(words: Vec<OsString>) -> u8 {
     })
 }
 
-/// A status in the words of mount(8), which hands on that of its helper.
-fn to_mount(status: u8) -> u8 {
+/// Converts an exit code to mount(8)'s convention; mount(8) exits with its helper's code.
+fn mount_exit_code(status: u8) -> u8 {
     const INVOCATION: u8 = 1;
     const FAILURE: u8 = 32;
     match status {
@@ -65,9 +65,9 @@ fn to_mount(status: u8) -> u8 {
     }
 }
 
-/// The name that the program was called by.
-fn called(words: &[OsString]) -> Option<&str> {
-    Path::new(words.first()?).file_name()?.to_str()
+/// The file name under which the program was invoked.
+fn program_name(args: &[OsString]) -> Option<&str> {
+    Path::new(args.first()?).file_name()?.to_str()
 }
 
 /// Whether `name` is a helper name of `program`, which is `mount` or `umount`.
@@ -75,70 +75,69 @@ fn is_helper(name: &str, program: &str) -> bool {
     matches!(name.strip_prefix(program), Some(".outrider" | ".fuse.outrider" | ".fuseblk.outrider"))
 }
 
-/// The command line with the command that the program's own name stands for.
-fn spelled_out(mut words: Vec<OsString>) -> Vec<OsString> {
-    let command = match called(&words) {
+/// Rewrites a helper invocation, such as `mkfs.outrider ARGS`, to `outrider mkfs ARGS`.
+fn expand_helper(mut args: Vec<OsString>) -> Vec<OsString> {
+    let command = match program_name(&args) {
         Some("mkfs.outrider") => "mkfs",
         Some("fsck.outrider") => "check",
         Some(name) if is_helper(name, "mount") => {
-            words = helper_words(words, &[("-f", "--fake"), ("-s", "--sloppy")]);
-            forget_default(&mut words);
+            args = translate_helper_flags(args, &[("-f", "--fake"), ("-s", "--sloppy")]);
+            strip_default_rw(&mut args);
             // mount(8) passes only the opposites of these, even if its user has named them.
-            words.splice(1..1, ["-o".into(), "dev,suid,exec".into()]);
+            args.splice(1..1, ["-o".into(), "dev,suid,exec".into()]);
             "mount"
         }
         Some(name) if is_helper(name, "umount") => {
-            words = helper_words(words, &[("-l", "-l"), ("-f", "-f")]);
+            args = translate_helper_flags(args, &[("-l", "-l"), ("-f", "-f")]);
             "umount"
         }
-        Some(_) | None => return words,
+        Some(_) | None => return args,
     };
-    words[0] = "outrider".into();
-    words.insert(1, command.into());
-    words
+    args[0] = "outrider".into();
+    args.insert(1, command.into());
+    args
 }
 
-/// The words of mount(8) and umount(8) to their helpers, of which only these mean something here.
-fn helper_words(words: Vec<OsString>, known: &[(&str, &str)]) -> Vec<OsString> {
-    let mut translated = Vec::with_capacity(words.len());
-    let mut words = words.into_iter();
-    while let Some(word) = words.next() {
-        match word.to_str() {
-            Some("-t") => drop(words.next()),
+/// Translates the `known` flags that mount(8) and umount(8) pass to helpers, and drops the others.
+fn translate_helper_flags(args: Vec<OsString>, known: &[(&str, &str)]) -> Vec<OsString> {
+    let mut translated = Vec::with_capacity(args.len());
+    let mut args = args.into_iter();
+    while let Some(arg) = args.next() {
+        match arg.to_str() {
+            Some("-t") => drop(args.next()),
             Some("-f" | "-l" | "-n" | "-r" | "-s" | "-v") => {
-                let known = known.iter().find(|(theirs, _)| *theirs == word);
+                let known = known.iter().find(|(theirs, _)| *theirs == arg);
                 translated.extend(known.map(|(_, ours)| OsString::from(ours)));
             }
-            Some(_) | None => translated.push(word),
+            Some(_) | None => translated.push(arg),
         }
     }
     translated
 }
 
-/// Takes the `rw` away that mount(8) begins its list of options with whenever nobody has said `ro`:
-/// so does a mount without it, and who asks for a snapshot has not asked to write.
-fn forget_default(words: &mut [OsString]) {
-    for at in 1..words.len() {
-        let list = words[at].to_str().filter(|_| words[at - 1] == "-o");
+/// Removes the `rw` that mount(8) prepends to the options unless `ro` is given. It is the default
+/// anyway, and would conflict with `snapshot`.
+fn strip_default_rw(args: &mut [OsString]) {
+    for at in 1..args.len() {
+        let list = args[at].to_str().filter(|_| args[at - 1] == "-o");
         let rest =
             list.and_then(|list| if list == "rw" { Some("") } else { list.strip_prefix("rw,") });
         if let Some(rest) = rest.map(OsString::from) {
-            words[at] = rest;
+            args[at] = rest;
         }
     }
 }
 
-/// Says in one line what is wrong with the command line.
-fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
-    let command =
-        words.get(1).and_then(|word| word.to_str()).filter(|word| Command::NAMES.contains(word));
+/// Prints a usage error as one line, and returns the exit code.
+fn usage_error(error: &clap::Error, args: &[OsString]) -> u8 {
+    let command = args.get(1).and_then(|arg| arg.to_str()).filter(|arg| is_command(arg));
     let text = error.to_string();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let what = match error.kind() {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => "a command is missing",
         _ => lines.next().unwrap_or_default().trim_start_matches("error: "),
     };
-    // What is missing, or would do, stands in the lines that follow.
+    // clap lists the missing arguments or the possible values on the following lines.
     let missing: Vec<&str> = match error.kind() {
         ErrorKind::InvalidValue => lines.filter(|line| line.starts_with("[possible")).collect(),
         ErrorKind::MissingRequiredArgument => {
@@ -153,4 +152,9 @@ fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let what = plain(what);
     eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
     if shown == "check" { failure::FSCK_USAGE } else { USAGE }
+}
+
+/// Whether `name` is a command that `--help` lists.
+fn is_command(name: &str) -> bool {
+    Program::command().find_subcommand(name).is_some_and(|command| !command.is_hide_set())
 }

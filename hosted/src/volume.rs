@@ -2,8 +2,12 @@
 
 pub(crate) mod device;
 pub(crate) mod exclusive;
+pub(crate) mod features;
 pub(crate) mod journals;
+pub(crate) mod mkfs;
 pub(crate) mod reader;
+pub(crate) mod run_cursor;
 pub(crate) mod servers;
 pub(crate) mod signature;
 pub(crate) mod tag;
+pub(crate) mod tune;

@@ -9,12 +9,13 @@
 use crate::admin::virtual_xattr::asked;
 use crate::volume::exclusive::holders::stopped_mounts;
 use outrider_hosted::mount::COUNTERS_XATTR;
+use outrider_hosted::sync::locked;
 use outrider_hosted::sys::mountinfo::{mounts, telling_xattr};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::mpsc::channel;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -45,7 +46,7 @@ pub(crate) struct Here {
 /// Queries all mounts of `device`.
 pub(crate) fn ask(device: &Path) -> Vec<Here> {
     static AWAITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    let awaited = || AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
+    let awaited = || locked(&AWAITED);
     let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());
     let table = mounts().unwrap_or_default().into_iter();
     let ours = table.filter(|mount| mount.is_outrider() && Path::new(&mount.source) == device);

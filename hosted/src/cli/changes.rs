@@ -6,9 +6,9 @@
 //!   last line it processed misses nothing, on any host and after any delay.
 //! * Its only state is its position.
 
-use super::ino_path::paths;
 use super::output;
 use super::walk_inodes::parse_last;
+use crate::admin::paths::paths;
 use crate::admin::virtual_xattr::{mount_of, senseless, value};
 use crate::failure::Failure;
 use clap::Args;

@@ -10,14 +10,12 @@
 
 use super::progress::Progress;
 use super::{findings, output};
-use crate::admin::pin::Pinning;
+use crate::admin::check::{Checked, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
-use crate::volume::device::{Image, carved, drive};
-use crate::volume::journals::{self, Journal};
+use crate::volume::device::Image;
 use crate::volume::reader::Volume;
 use clap::Args;
-use outrider_core::check::{ATTEMPTS, Check, Counts, Finding, Holder, Limit};
-use outrider_hosted::platform::disk::Access;
+use outrider_core::check::{Check, Counts, Holder, Limit};
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
@@ -26,9 +24,6 @@ const CLEAN: u8 = 0;
 const ERRORS: u8 = 4;
 /// Exit code of a check that failed or is incomplete.
 pub(super) const OPERATIONAL_ERROR: u8 = 8;
-/// Maximum number of findings that are stored. Further findings are only counted.
-const FINDINGS_MAX: usize = 10_000;
-
 /// Check a volume for corruption, without changing it.
 ///
 /// Prints one line per finding, with its location. The volume may be mounted; one consistent state
@@ -58,8 +53,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.repair {
-        let what = "--repair is not implemented; check without it, and restore corrupt files from a \
-             backup";
+        let what = "--repair is not implemented; check without it, and restore from a backup";
         return Err(Failure { status: FSCK_USAGE, what: what.to_owned() });
     }
     if options.at_boot > 0
@@ -70,7 +64,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         output::put(usable.as_bytes())?;
         return Ok(CLEAN);
     }
-    let checked = check_volume(options)
+    let checked = check_with_progress(&options.device)
         .map_err(|failure| Failure { status: OPERATIONAL_ERROR, ..failure })?;
     report(options, &checked)?;
     let check = &checked.check;
@@ -87,73 +81,14 @@ fn usable(device: &Path) -> Result<String, Failure> {
     Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }
 
-/// The result of a check.
-struct Checked {
-    check: Check<'static>,
-    findings: Vec<Finding>,
-    /// The leader kept the checked state pinned until the end.
-    pinned: bool,
-    /// The number of journal entries that the checked root lacks; `None` if they are unreadable.
-    unreplayed: Option<u64>,
-}
-
-fn check_volume(options: &Options) -> Result<Checked, Failure> {
-    let image = Image::open(&options.device)?;
-    let volume = image.volume_or_spare()?;
-    let mut check = carved(|arena| Check::carve(arena, &volume))?;
-    let (mut findings, mut attempt) = (Vec::new(), check.attempt());
-    // Each attempt takes its pin before it reads the root ring.
-    let (mut pin, mut chosen) = (Pinning::begin(&image, &volume), false);
-    let (mut taken, mut progress) = (true, Progress::new());
-    while taken && !check.is_done() {
-        taken = false;
-        drive(&mut check, &options.device, Access::ReadOnly, |check| {
-            progress.show(|| {
-                let Counts { runs, items, inodes, .. } = check.counts();
-                format!("checked {runs} runs, {items} items, {inodes} inodes")
-            });
-            if attempt != check.attempt() {
-                attempt = check.attempt();
-                findings.clear();
-                // Release the old pin before requesting a new one.
-                drop(pin.take());
-                (pin, chosen) = (Pinning::begin(&image, &volume), false);
-            }
-            if let Some(root) = check.root().copied().filter(|_| !chosen) {
-                chosen = true;
-                match pin.as_mut().is_some_and(|pin| pin.choose(&root)) {
-                    true => check.pin(),
-                    false => pin = None,
-                }
-            }
-            while let Some(finding) = check.poll_finding() {
-                taken = true;
-                if findings.len() < FINDINGS_MAX {
-                    findings.push(finding);
-                }
-            }
-            if check.doubts_pin() {
-                taken = true;
-                check.pin_held(pin.as_mut().is_some_and(Pinning::holds));
-            }
-        })?;
-    }
-    let name = image.name();
-    if check.is_busy() {
-        return Err(Failure::new(format!(
-            "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \
-             lower write load"
-        )));
-    }
-    if !check.is_done() {
-        return Err(Failure::new(format!("the check of {name} did not complete")));
-    }
-    let volume = Volume { image, found: volume };
-    let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
-    let unreplayed =
-        journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
-    let pinned = pin.as_mut().is_some_and(Pinning::holds);
-    Ok(Checked { check, findings, pinned, unreplayed })
+fn check_with_progress(device: &Path) -> Result<Checked, Failure> {
+    let mut progress = Progress::new();
+    check_volume(device, |check| {
+        progress.show(|| {
+            let Counts { runs, items, inodes, .. } = check.counts();
+            format!("checked {runs} runs, {items} items, {inodes} inodes")
+        });
+    })
 }
 
 /// The object counts, as JSON.

@@ -70,7 +70,7 @@ fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
     let mut memory = Passing::default();
     let asked = connection::prove(&image, &volume, &leader)
         .and_then(|leader| Asking::connect(&mut memory, &volume, &leader))
-        .and_then(|mut asking| asking.space());
+        .and_then(|mut admin| admin.space());
     let space = asked.map_err(|why| {
         let at = leader.endpoint;
         Failure::new(format!("cannot query the leader of {name} at {at}: {why}"))

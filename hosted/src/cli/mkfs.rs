@@ -2,28 +2,19 @@
 
 use crate::failure::{Failure, USAGE};
 use crate::size;
-use crate::volume::device::{Image, carved, corruption, drive, system};
-use crate::volume::exclusive::acquire::open_alone;
-use crate::volume::exclusive::in_use;
-use crate::volume::signature;
+use crate::volume::mkfs::{Config, create};
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgAction, Args};
-use outrider_core::error::Error;
-use outrider_core::format::item::Time;
-use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
+use outrider_core::format::layout::SLOTS;
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
-    CLIENTS_MAX, ClusterLimits, Identity, LEASE_MS_MIN, recovery_ms_min,
+    CLIENTS_MAX, ClusterLimits, LEASE_MS_MIN, recovery_ms_min,
 };
-use outrider_core::mkfs::{Mkfs, Recipe};
-use outrider_hal::{BLOCK_BYTES, Endpoint, Entropy};
-use outrider_hosted::platform::clock::SystemEntropy;
-use outrider_hosted::platform::disk::Access;
+use outrider_hal::{BLOCK_BYTES, Endpoint};
 use outrider_hosted::sys::escape::plain;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
-use uuid::{Builder, Uuid};
+use std::path::PathBuf;
+use uuid::Uuid;
 
 /// Create a volume on a block device or in a file.
 #[derive(Debug, Args)]
@@ -121,77 +112,18 @@ fn parse_uuid(text: &str) -> Result<Uuid, String> {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (voters, limits) = (voters(&options.voters)?, limits(options)?);
     let path = &options.device;
-    let name = path.display();
-    let found = path.metadata();
-    let exists = found.is_ok();
-    match (&found, options.size) {
-        (Err(error), _) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(system(path, "access", error));
-        }
-        (Err(_), None) => {
-            let instead = match path.parent() == Some(Path::new("/dev")) {
-                true => "lsblk lists the block devices",
-                false => "-s SIZE creates a file of that size",
-            };
-            return Err(Failure::new(format!("{name} does not exist; {instead}")));
-        }
-        (Ok(found), Some(_)) if !found.is_file() => {
-            let what = format!("{name} is not a regular file and cannot be resized; omit -s");
-            return Err(Failure::new(what));
-        }
-        (Err(_) | Ok(_), Some(bytes)) => check_size(bytes, "SIZE")?,
-        (Ok(_), None) => {}
+    let (label, size, force) =
+        (options.label.map_or([0; 64], |label| label.0), options.size, options.force);
+    let config = Config { voters, limits, label, uuid: options.uuid, size, force };
+    let (uuid, blocks) = create(path, &config)?;
+    let name = plain(path.display());
+    let bytes = size::show(blocks * BLOCK_BYTES as u64);
+    let mut lines = format!("{name}: volume {uuid} of {bytes} ({blocks} blocks)\n");
+    if options.voters.is_empty() {
+        lines += "Only this host can reach its server, at 127.0.0.1:12345; for other hosts, \
+                     create it with -Q 0,ADDR,PORT\n";
     }
-    let file = open_alone(path, !exists)?;
-    let image = Image::of(file.try_clone().map_err(|error| system(path, "use", &error))?, path)?;
-    let present = image.blocks() * BLOCK_BYTES as u64;
-    let bytes = options.size.unwrap_or(present);
-    check_size(bytes, &name.to_string())?;
-    let held = signature::find(&file, present).map_err(|error| system(path, "read", &error))?;
-    if let Some(what) = held.filter(|_| options.force == 0) {
-        return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
-    }
-    if options.force < 2 {
-        refuse_if_in_use(path)?;
-    }
-    if options.size.is_some()
-        && let Err(error) = file.set_len(bytes)
-    {
-        if !exists {
-            // Remove the file that this command just created.
-            let _ = std::fs::remove_file(path);
-        }
-        return Err(system(path, "resize", &error));
-    }
-    let blocks = (bytes / BLOCK_BYTES as u64).min(BLOCKS_MAX);
-    let identity = identity(options, voters, limits, blocks)?;
-    make(options, identity)
-}
-
-/// Refuses to overwrite a volume whose server is running on any host.
-fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
-    // Reopen for direct I/O: the page cache may be stale.
-    let image = Image::open(path)?;
-    let Ok(volume) = image.volume_or_spare() else { return Ok(()) };
-    match in_use::running_server(&image, &volume)? {
-        None => Ok(()),
-        Some(slot) => Err(Failure::new(format!(
-            "{} holds a volume in use: the server of slot {slot} is running, on this or another \
-             host; stop it first (-ff overwrites the volume anyway)",
-            path.display()
-        ))),
-    }
-}
-
-fn check_size(bytes: u64, what: &str) -> Result<(), Failure> {
-    let bytes_min = BLOCKS_MIN * BLOCK_BYTES as u64;
-    if bytes >= bytes_min {
-        return Ok(());
-    }
-    let (has, least) = (size::show(bytes), size::show(bytes_min));
-    Err(Failure::new(format!(
-        "{what} is {has}, too small for a volume; at least {least} are needed"
-    )))
+    super::output::put(lines.as_bytes())
 }
 
 /// The servers' endpoints by slot. The default is one server on the loopback address.
@@ -245,76 +177,4 @@ pub(crate) fn check_times(lease_ms: u32, recovery_ms: u32) -> Result<(), Failure
         ));
     }
     Ok(())
-}
-
-fn identity(
-    options: &Options,
-    voters: [Option<Endpoint>; SLOTS],
-    limits: ClusterLimits,
-    blocks: u64,
-) -> Result<Identity, Failure> {
-    let mut entropy = SystemEntropy::open()
-        .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
-    let mut identity = Identity {
-        fsid: 0,
-        uuid: [0; 16],
-        label: options.label.map_or([0; 64], |label| label.0),
-        blocks,
-        crc_seed: 0,
-        name_key: [0; 16],
-        cluster_key: [0; 32],
-        voters,
-        limits,
-    };
-    // Neither may be 0.
-    while identity.fsid == 0 || identity.crc_seed == 0 {
-        let (mut fsid, mut seed) = ([0; 8], [0; 4]);
-        entropy.fill(&mut fsid);
-        entropy.fill(&mut seed);
-        identity.fsid = u64::from_le_bytes(fsid);
-        identity.crc_seed = u32::from_le_bytes(seed);
-    }
-    entropy.fill(&mut identity.name_key);
-    entropy.fill(&mut identity.cluster_key);
-    match options.uuid {
-        Some(uuid) => identity.uuid = uuid.into_bytes(),
-        None => {
-            entropy.fill(&mut identity.uuid);
-            identity.uuid = Builder::from_random_bytes(identity.uuid).into_uuid().into_bytes();
-        }
-    }
-    Ok(identity)
-}
-
-fn make(options: &Options, identity: Identity) -> Result<(), Failure> {
-    let path = &options.device;
-    let (uuid, blocks) = (Uuid::from_bytes(identity.uuid), identity.blocks);
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
-    let now = Time { sec, nsec: since.subsec_nanos() };
-    let recipe = Recipe { identity, now };
-    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
-        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
-    })?;
-    let mut outcome = None;
-    drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
-        outcome = mkfs.poll_outcome().or(outcome);
-    })?;
-    let name = plain(path.display());
-    match outcome {
-        Some(Ok(())) => {
-            let bytes = size::show(blocks * BLOCK_BYTES as u64);
-            let mut lines = format!("{name}: volume {uuid} of {bytes} ({blocks} blocks)\n");
-            if options.voters.is_empty() {
-                lines += "Only this host can reach its server, at 127.0.0.1:12345; for other hosts, \
-                     create it with -Q 0,ADDR,PORT\n";
-            }
-            super::output::put(lines.as_bytes())
-        }
-        Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
-             then run mkfs again"
-        ))),
-        Some(Err(_)) | None => Err(Failure::new(format!("cannot create a volume on {name}"))),
-    }
 }

@@ -106,8 +106,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let value = match options.section {
         Some(Section::Items) => return items(&volume, options),
         Some(Section::Locks) => {
-            let what = "locks exist only in the leader's memory; outrider status PATH shows waiting \
-                 requests, and outrider locks PATH shows a mount's locks";
+            let what = "locks exist only in the leader's memory; outrider status PATH shows \
+                        waiting requests, and outrider locks PATH shows a mount's locks";
             return Err(Failure { status: USAGE, what: what.to_owned() });
         }
         Some(Section::Segment) => {

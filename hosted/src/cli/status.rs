@@ -8,6 +8,7 @@
 pub(super) mod names;
 mod show;
 mod verdict;
+mod version;
 
 use super::output;
 use super::print::journal;
@@ -140,13 +141,14 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let lifetime = IoLifetime::of(&target.device, &found);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let running = voters.iter().filter(|voter| voter.standing == Standing::Runs);
+    let leader = leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &picture.names));
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
         "device": device,
     "features": features::names(found.fields().incompat.get()),
         "mounted": target.mounted.map(|path| path.display().to_string()),
-        "leader": leader.as_ref().map(|leader| show_leader(leader, answer.as_ref().ok(), &picture.names)),
+        "leader": leader,
         "trouble": answer.as_ref().err(),
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
@@ -169,7 +171,7 @@ fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
 
 /// A client as JSON.
 fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
-    let card = names.card(record);
+    let info = names.card(record);
     let version = names.client_version(record);
     let standing = match ClientStanding::parse(record.standing) {
         Some(ClientStanding::Greeting) => "greeting",
@@ -191,9 +193,9 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
         "proof_awaited": record.is_out().then_some(awaited),
         "host": show_id(record.host_id),
         "boot": show_id(record.boot_id),
-        "host_name": card.map(|card| plain(card.host())),
-        "mounted_at": card.map(|card| plain(card.at())),
-        "clock_ms": card.map(|card| card.clock_ms.get()).filter(|clock| *clock > 0),
+        "host_name": info.map(|info| plain(info.host())),
+        "mounted_at": info.map(|info| plain(info.at())),
+        "clock_ms": info.map(|info| info.clock_ms.get()).filter(|clock| *clock > 0),
     "version": version.number(),
     "features": version.features(),
     })

@@ -1,7 +1,7 @@
 //! Checks that `docs/reference/commands.md` matches the program's commands and options.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use super::{Command, Program};
+use super::Program;
 use clap::{Arg, CommandFactory};
 use outrider_hosted::mount::MountOptions;
 use std::collections::BTreeSet;
@@ -32,7 +32,9 @@ fn page_lists_all_commands_and_options() {
     let commands = program.get_subcommands().filter(|command| !command.is_hide_set());
     let commands: Vec<_> = commands.filter(|command| command.get_name() != "help").collect();
     let names: Vec<&str> = commands.iter().map(|command| command.get_name()).collect();
-    assert_eq!(names, Command::NAMES);
+    let headings = PAGE.lines().filter_map(|line| line.strip_prefix("## "));
+    let documented: BTreeSet<&str> = headings.filter(|name| *name != "All commands").collect();
+    assert_eq!(documented, names.iter().copied().collect());
     for (name, command) in names.iter().zip(commands) {
         let there = words(section(name));
         let args: Vec<&Arg> = command.get_arguments().filter(|arg| !arg.is_hide_set()).collect();

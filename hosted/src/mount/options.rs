@@ -384,15 +384,12 @@ mod tests {
 
     #[test]
     fn watchdog_option_accepts_both_names() {
-        for (list, expected) in [
-            ("", true),
-            ("nowatchdog", false),
-            ("nowitness", false),
-            ("nowitness,watchdog", true),
-            ("nowatchdog,witness", true),
-        ] {
+        for (list, expected) in
+            [("", true), ("nowatchdog", false), ("nowitness", false), ("nowitness,watchdog", true)]
+        {
             assert_eq!(parse(list).unwrap().witness, expected, "{list}");
         }
+        assert!(parse(&["nowatchdog", "witness"].join(",")).unwrap().witness);
     }
 
     #[test]

@@ -114,6 +114,25 @@ impl Process {
         self.0.join(file)
     }
 
+    /// This process's id in a procfs, which may belong to another pid namespace.
+    #[must_use]
+    pub fn own_id(procfs: &Path) -> Option<u32> {
+        fs::read_link(procfs.join("self")).ok()?.to_str()?.parse().ok()
+    }
+
+    /// Its command line; empty if the process has exited or is hidden from this user.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<String> {
+        let line = self.read("cmdline").unwrap_or_default();
+        line.split_terminator('\0').map(str::to_owned).collect()
+    }
+
+    /// Its name, which may contain any character.
+    #[must_use]
+    pub fn name(&self) -> Option<String> {
+        Some(self.read("comm").ok()?.trim_end().to_owned())
+    }
+
     /// The text of one of its files.
     ///
     /// # Errors

@@ -187,7 +187,7 @@ impl Image {
         Failure::new(match error {
             SuperError::NoVolume => return self.no_volume(),
             SuperError::Corrupt(what) => format!(
-                "the super block of {name} is is_corrupt ({}); outrider check says what is left",
+                "the super block of {name} is corrupt ({}); run outrider check",
                 corruption(what)
             ),
             SuperError::UnknownFeatures(bits) => format!(

@@ -57,7 +57,7 @@ pub(crate) fn watch(
         let standing = match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
             _ if runs == Some(slot) => Standing::Runs,
             Ok(None) => Standing::New,
-            Ok(Some(ballot)) if ballot.state == State::Stopped => Standing::Stopped,
+            Ok(Some(record)) if record.state == State::Stopped => Standing::Stopped,
             Ok(Some(_)) => Standing::Silent,
             // A running server may still rewrite it.
             Err(_) => Standing::Damaged,

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn every_magic_is_seen_where_it_matches() {
+    fn every_magic_is_detected_at_its_offset() {
         for magic in MAGICS {
             assert_eq!(found(magic.offset as u64, magic.bytes), Some(magic.name));
         }

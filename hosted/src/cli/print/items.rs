@@ -9,58 +9,14 @@ use crate::cli::output;
 use crate::failure::Failure;
 use crate::volume::device::corruption;
 use crate::volume::journals;
-use crate::volume::reader::{Run, Volume};
+use crate::volume::reader::Volume;
+use crate::volume::run_cursor::RunCursor;
 use outrider_core::error::Corruption;
-use outrider_core::format::Block;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
-use outrider_core::format::run::{Items, RunBlock, Value as Stored};
+use outrider_core::format::run::Value as Stored;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
-
-/// A cursor over the items of a run.
-struct Reader<'v> {
-    volume: &'v Volume,
-    run: Run,
-    block: Option<Box<Block>>,
-    /// The index of the next block; `item` is the index of the current item in `block`.
-    next: u32,
-    item: u16,
-    last: Option<KeyBytes>,
-}
-
-impl<'v> Reader<'v> {
-    fn new(volume: &'v Volume, run: &Run) -> Reader<'v> {
-        Reader { volume, run: *run, block: None, next: 0, item: 0, last: None }
-    }
-
-    /// Reads the next block if necessary. Returns false at the end of the run.
-    fn fill(&mut self) -> Result<bool, Failure> {
-        if self.block.as_ref().is_some_and(|block| self.item < Items::opened(block).count()) {
-            return Ok(true);
-        }
-        if self.next >= u32::from(self.run.entry.item_blocks.get()) {
-            self.block = None;
-            return Ok(false);
-        }
-        let blkno = self.run.entry.extent().start().plus(self.next.into());
-        let at = RunBlock { blkno, run: self.run.entry.run(), index: self.next };
-        let block = self.volume.block(&self.run, self.next)?;
-        let corrupt = |what| self.volume.damaged(blkno, what);
-        let items = Items::open(&block, &self.volume.found.volume(), &at).map_err(corrupt)?;
-        if self.last.is_some_and(|last| last >= *items.get(0).0) {
-            return Err(corrupt(Corruption::Order));
-        }
-        self.last = Some(*items.get(items.count() - 1).0);
-        (self.block, self.next, self.item) = (Some(block), self.next + 1, 0);
-        Ok(true)
-    }
-
-    /// The current item, after [`fill`](Self::fill).
-    fn get(&self) -> Option<(&KeyBytes, Stored<'_>)> {
-        Some(Items::opened(self.block.as_ref()?).get(self.item))
-    }
-}
 
 /// Prints all items with keys in `from..=to`.
 pub(in crate::cli) fn print(
@@ -74,7 +30,8 @@ pub(in crate::cli) fn print(
     runs.retain(|run| run.entry.range().is_some_and(|range| range.0 <= last && first <= range.1));
     // Newest first: lower levels, and within level 0 higher orders.
     runs.sort_by_key(|run| (run.key.level, std::cmp::Reverse(run.key.order.get())));
-    let mut readers: Vec<Reader<'_>> = runs.iter().map(|run| Reader::new(volume, run)).collect();
+    let mut readers: Vec<RunCursor<'_>> =
+        runs.iter().map(|run| RunCursor::new(volume, run)).collect();
     let mut separator = "";
     if json {
         output::put(b"{\n  \"items\": [")?;
@@ -83,7 +40,7 @@ pub(in crate::cli) fn print(
         let mut least: Option<KeyBytes> = None;
         for reader in &mut readers {
             while reader.fill()? && reader.get().is_some_and(|(key, _)| *key < first) {
-                reader.item += 1;
+                reader.advance();
             }
             if let Some((key, _)) = reader.get() {
                 least = Some(least.map_or(*key, |least| least.min(*key)));
@@ -104,7 +61,8 @@ pub(in crate::cli) fn print(
                 separator = ",";
                 output::put(text.as_bytes())?;
             }
-            (newest, reader.item) = (false, reader.item + 1);
+            newest = false;
+            reader.advance();
         }
     }
     if json { output::put(b"\n  ]\n}\n") } else { Ok(()) }
@@ -128,12 +86,12 @@ pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Fa
         return Err(Failure::new(what));
     };
     let mut value = run.show();
-    let (mut items, mut reader) = (Vec::new(), Reader::new(volume, run));
+    let (mut items, mut reader) = (Vec::new(), RunCursor::new(volume, run));
     while reader.fill()? {
         if let Some((key, stored)) = reader.get() {
             items.push(show(&(*key).into(), &stored));
         }
-        reader.item += 1;
+        reader.advance();
     }
     value["contents"] = items.into();
     Ok(value)

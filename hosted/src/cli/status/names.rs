@@ -18,7 +18,7 @@ pub(super) struct Names {
 impl Names {
     /// The leader's version. From version 0.2 on, it lists itself under client ID 0.
     pub(super) fn leader_version(&self) -> Version {
-        let own = self.cards.iter().find(|card| card.client.get() == 0);
+        let own = self.cards.iter().find(|info| info.client.get() == 0);
         own.map_or(Version::Unreported, Version::of)
     }
 
@@ -29,12 +29,12 @@ impl Names {
 
     /// The information that a client has reported.
     pub(super) fn card(&self, client: &ClientStatusRecord) -> Option<&Card> {
-        self.cards.iter().find(|card| card.client == client.client)
+        self.cards.iter().find(|info| info.client == client.client)
     }
 
     /// The name of a client's host.
     pub(super) fn host(&self, client: &ClientStatusRecord) -> String {
-        let name = self.card(client).map(|card| plain(card.host())).filter(|name| !name.is_empty());
+        let name = self.card(client).map(|info| plain(info.host())).filter(|name| !name.is_empty());
         name.unwrap_or_else(|| match self.here.contains(&HostId(client.host_id)) {
             true => "this host".to_owned(),
             false => format!("host {}", &show_id(client.host_id)[..8]),
@@ -43,7 +43,7 @@ impl Names {
 
     /// A client's ID, host and mount point.
     pub(super) fn mount(&self, client: &ClientStatusRecord) -> String {
-        let at = self.card(client).map(|card| plain(card.at())).filter(|at| !at.is_empty());
+        let at = self.card(client).map(|info| plain(info.at())).filter(|at| !at.is_empty());
         let at = at.map_or(String::new(), |at| format!(":{at}"));
         format!("client {} on {}{at}", client.client, self.host(client))
     }

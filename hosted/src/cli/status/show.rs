@@ -103,7 +103,7 @@ fn mounts(text: &mut String, answer: &Answer, names: &Names) {
             Some(ClientStanding::Leaving) => "leaving".to_owned(),
             Some(ClientStanding::Evicting | ClientStanding::Evicted) | None => "evicted".to_owned(),
         };
-        let at = names.card(client).map_or(String::new(), |card| plain(card.at()));
+        let at = names.card(client).map_or(String::new(), |info| plain(info.at()));
         let [version, features] = names.client_version(client).cells();
         let (id, host) = (client.client.to_string(), names.host(client));
         rows.push(vec![id, host, at, version, features, state]);
@@ -119,8 +119,8 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
     let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
     let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNCOMMITTED"])];
     for journal in journals {
-        let card = picture.names.cards.iter().find(|card| card.client.get() == journal.client.0);
-        let clock_ms = card.map_or(picture.clock_ms, |card| card.clock_ms.get());
+        let info = picture.names.cards.iter().find(|info| info.client.get() == journal.client.0);
+        let clock_ms = info.map_or(picture.clock_ms, |info| info.clock_ms.get());
         let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
         rows.push(vec![
             format!("client {}", journal.client),

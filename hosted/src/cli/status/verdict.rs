@@ -294,8 +294,8 @@ fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
             times => format!(". The fencing program has failed {times} times"),
         };
         format!(
-            "{name} was cut off, and {bytes} are quarantined back until it is known to be gone: boot its \
-             host, or switch it off and say `outrider fenced {device} {number}`{failed}"
+            "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
+             off and run `outrider fenced {device} {number}`{failed}"
         )
     };
     answer.clients.iter().filter(is_awaited).map(describe).collect()
@@ -305,7 +305,7 @@ fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
 fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
     let mut named = Vec::new();
     for client in &answer.clients {
-        let Some(clock) = picture.names.card(client).map(|card| card.clock_ms.get()) else {
+        let Some(clock) = picture.names.card(client).map(|info| info.clock_ms.get()) else {
             continue;
         };
         let apart = Duration::from_millis(clock.abs_diff(picture.clock_ms));
@@ -329,7 +329,7 @@ fn full(answer: &Answer) -> Option<String> {
     let quarantined = match quarantined {
         0 => String::new(),
         bytes => {
-            format!("; {} are quarantined back for mounts that were cut off", size::show(bytes))
+            format!("; {} quarantined for evicted clients", size::show(bytes))
         }
     };
     let is_full = answer.space.blocks_free < FULL_BLOCKS;

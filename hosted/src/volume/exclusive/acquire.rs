@@ -119,7 +119,7 @@ pub(crate) fn open_alone(path: &Path, create: bool) -> Result<File, Failure> {
     if number(path).is_some() {
         options.custom_flags(OFlags::EXCL.bits().cast_signed());
     } else {
-        // A user who can read the file has all its data and the cluster key, and can lock it.
+        // A user that can read the file has all its data and the cluster key, and can lock it.
         options.create_new(create).mode(0o600);
     }
     let file = when_free(path, "open", Errno::BUSY, || options.open(path))?;

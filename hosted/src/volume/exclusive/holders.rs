@@ -163,7 +163,7 @@ impl System {
         let mut words = process.arguments().into_iter();
         let name = match (words.next(), words.next()) {
             (Some(program), Some(command))
-                if Path::new(&*program).file_name() == Some(OsStr::new("outrider")) =>
+                if Path::new(&program).file_name() == Some(OsStr::new("outrider")) =>
             {
                 format!("{OURS}{command}")
             }

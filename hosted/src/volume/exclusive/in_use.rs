@@ -41,8 +41,8 @@ impl QuorumBlocks {
 
     /// The newest commit that any server has seen confirmed, with its term.
     pub(crate) fn confirmed(&self, volume: &Super) -> (Term, CommitNo) {
-        let ballot = |(slot, block)| parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()?;
-        self.iter().filter_map(ballot).map(|ballot| ballot.confirmed).max().unwrap_or_default()
+        let record = |(slot, block)| parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()?;
+        self.iter().filter_map(record).map(|record| record.confirmed).max().unwrap_or_default()
     }
 
     /// Waits for two leases and rereads the blocks. Returns a slot whose block changed, if any.
@@ -61,8 +61,8 @@ pub(crate) fn running_server(image: &Image, volume: &Super) -> Result<Option<Slo
     let usual = volume.fields().limits.lease_ms.get();
     let lease_ms = |(slot, block)| match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
         Ok(None) => None,
-        Ok(Some(ballot)) if ballot.state == State::Stopped => None,
-        Ok(Some(ballot)) => Some(ballot.lease_ms),
+        Ok(Some(record)) if record.state == State::Stopped => None,
+        Ok(Some(record)) => Some(record.lease_ms),
         // A server in this slot would rewrite the block.
         Err(_) => Some(usual),
     };

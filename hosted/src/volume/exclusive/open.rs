@@ -6,11 +6,11 @@
 //! ```text
 //!   first                                    next
 //!     |  opens the device exclusively          |
-//!   |  listens at the claim's name           |  gets EBUSY, and connects to that name
+//!     |  listens at the claim's name           |  gets EBUSY, and connects to that name
 //!     |<---------------------------------------|
 //!     |   the open file, the listening socket  |
-//!   |--------------------------------------->|  now shares both
-//! exits, cleanly or not                      |  keeps the device, and serves later processes
+//!     |--------------------------------------->|  now shares both
+//!   exits, cleanly or not                      |  keeps the device, and serves later processes
 //! ```
 //!
 //! # Invariants
@@ -160,7 +160,7 @@ fn serve(shared: &Shared) {
     }
 }
 
-/// Whether the other end belongs to a user who may share the device.
+/// Whether the other end belongs to a user that may share the device.
 fn is_trusted(other: &UnixStream) -> bool {
     let own = rustix::process::geteuid();
     socket_peercred(other).is_ok_and(|peer| peer.uid == own || peer.uid.is_root())

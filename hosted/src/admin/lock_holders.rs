@@ -1,0 +1,80 @@
+//! Querying the leader for the holders and waiters of a file's flock and fcntl locks.
+//!
+//! # Invariants
+//!
+//! * The file is not opened, and no lock is granted or released.
+//! * A client that manages the file's locks alone is awaited for at most [`TIMEOUT`]. After that it
+//!   is listed without its processes.
+
+use crate::admin::connection::{self, Asking};
+use crate::admin::leader_status::cards;
+use crate::volume::device::Image;
+use outrider_core::file_locks::server::Limits;
+use outrider_core::file_locks::{Ask, Message};
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::greeting::FEATURE_HOLDERS;
+use outrider_core::format::wire::message::{Card, ClientRequest, HoldersRecord, ServerAnswer};
+use outrider_core::quorum::Leader;
+use outrider_hosted::platform::memory::Passing;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Timeout for the leader's reply, and for a client to report its locks to the leader.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Retry interval while a client has not reported its locks.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum records for one file: its locks, its waiters, and one client each for flock and fcntl.
+const HOLDERS_MAX: usize = (Limits::LARGE.locks + Limits::LARGE.waits + 2) as usize;
+
+/// A lock holder, a waiter, or a client that manages the file's locks alone.
+pub(crate) type Holder = Message<Ask>;
+
+/// Lists the holders and the client information, retrying until every client has reported.
+pub(crate) fn query(
+    image: &Image,
+    volume: &Super,
+    leader: &Leader,
+    ino: u64,
+) -> Result<(Vec<Holder>, Vec<Card>), String> {
+    let mut memory = Passing::default();
+    let mut admin =
+        Asking::connect(&mut memory, volume, &connection::prove(image, volume, leader)?)?;
+    // The leader's protocol features are known after its first reply.
+    admin.space()?;
+    if !admin.has(FEATURE_HOLDERS) {
+        return Err("its version is too old; run outrider locks --files on each host".to_owned());
+    }
+    let until = Instant::now() + TIMEOUT;
+    loop {
+        let holders = list(&mut admin, ino)?;
+        if holders.iter().all(|holder| holder.what != Ask::Alone) || Instant::now() >= until {
+            return Ok((holders, cards(&mut admin)?));
+        }
+        thread::sleep(RETRY_INTERVAL);
+    }
+}
+
+/// The leader's current list: locks by file offset, then waiters in queue order.
+fn list(admin: &mut Asking<'_>, ino: u64) -> Result<Vec<Holder>, String> {
+    let mut holders: Vec<Holder> = Vec::new();
+    while holders.len() <= HOLDERS_MAX {
+        let asked = HoldersRecord { ino: ino.into(), skip: (holders.len() as u64).into() };
+        let more = admin.ask(TIMEOUT, &ClientRequest::Holders(asked), |answer| {
+            let ServerAnswer::Holders(list) = answer else { return None };
+            list.records().iter().map(|it| Holder::parse(it).ok()).collect::<Option<Vec<_>>>()
+        })?;
+        holders.extend(more.map_err(|error| match error {
+            ErrorCode::Busy => {
+                "it is still recovering clients' locks; see outrider status".to_owned()
+            }
+            error => format!("request rejected ({error:?})"),
+        })?);
+        if holders.pop_if(|last| last.what == Ask::Reported).is_some() {
+            let held = holders.partition_point(|holder| holder.what != Ask::Wait);
+            holders[..held].sort_by_key(|it| (it.lock.file, it.lock.span.first, it.lock.owner));
+            return Ok(holders);
+        }
+    }
+    Err("its reply is too long".to_owned())
+}

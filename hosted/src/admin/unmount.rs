@@ -1,0 +1,270 @@
+//! Unmounting: detaches a mount, waits until the client has left the volume, and reports any loss.
+//!
+//! # Invariants
+//!
+//! * The command waits only for the daemon of this mount, whichever pid namespace that is in.
+//! * It does not wait while the file system stays mounted elsewhere in this mount namespace or in
+//!   the daemon's: the volume is still in use, as after unmounting a bind mount.
+//! * If the daemon cannot be seen from here, the changes are made durable before the unmount.
+
+use crate::daemon::exit_report::{LEFT, LastWord};
+use crate::failure::Failure;
+use crate::volume::device::system;
+use outrider_hosted::mount::PID_XATTR;
+use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
+use outrider_hosted::sys::mountinfo::{Mounted, Stranger};
+use outrider_hosted::sys::mountinfo::{mounts, mounts_of, resolve, strangers, telling_xattr};
+use outrider_hosted::sys::procfs::is_own_namespace;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fd::OwnedFd;
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Poll interval for other users of a mount whose daemon does not exit.
+const POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+/// Consecutive polls that must find other users before they are reported. A service or container
+/// that is starting has a copy of every mount for a moment.
+const POLLS: u32 = 5;
+/// How many of those users are named.
+const NAMED_MAX: usize = 4;
+
+/// How to unmount.
+pub(crate) struct Options {
+    /// Detach without waiting, as `MNT_DETACH` does.
+    pub(crate) lazy: bool,
+    /// Abort the connection, as `MNT_FORCE` does.
+    pub(crate) force: bool,
+}
+
+/// Unmounts the volume at `path`.
+pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
+    let failed = |error| system(path, "unmount", &error);
+    let table = mounts().map_err(failed)?;
+    let mount = find_mount(&table, path)?;
+    let dir = &mount.path;
+    let daemon = Daemon::find(mount)?;
+    let waits = !options.lazy && !options.force;
+    let (daemon_table, synced) = match &daemon {
+        Daemon::Running(process) => (mounts_of(process.pid).unwrap_or_default(), Ok(())),
+        Daemon::Hidden if waits => (Vec::new(), sync(dir)),
+        Daemon::Hidden | Daemon::Dead => (Vec::new(), Ok(())),
+    };
+    detach(mount, options)?;
+    // A forced unmount aborts the connection, which ends all other mounts of it too.
+    let remains = |before: &[Mounted], after: io::Result<Vec<Mounted>>| {
+        let after = after.unwrap_or_default();
+        !options.force && before.iter().any(|it| it.device == mount.device && after.contains(it))
+    };
+    match daemon {
+        _ if remains(&table, mounts()) => Ok(()),
+        Daemon::Running(process) if remains(&daemon_table, mounts_of(process.pid)) => Ok(()),
+        Daemon::Running(process) => process.await_report(mount, options),
+        Daemon::Hidden => synced.map_err(|error| {
+            let dir = dir.display();
+            Failure::new(format!("{dir} is unmounted, but changes may be lost: {error}"))
+        }),
+        // A lazy unmount removes a dead mount without an error.
+        Daemon::Dead if options.lazy => Ok(()),
+        Daemon::Dead => Err(lost(dir)),
+    }
+}
+
+/// The topmost mount at a path. It must be one of a volume.
+fn find_mount<'t>(table: &'t [Mounted], path: &Path) -> Result<&'t Mounted, Failure> {
+    let at = |path: PathBuf| table.iter().rfind(|mount| mount.path == path);
+    // `resolve` sends no request to a volume, but does not follow symlinks inside one.
+    let mount = match resolve(table, path).ok().and_then(at) {
+        Some(mount) => Some(mount),
+        None => at(fs::canonicalize(path).map_err(|error| system(path, "unmount", &error))?),
+    };
+    mount
+        .filter(|mount| mount.is_outrider())
+        .ok_or_else(|| Failure::new(format!("{} is not an Outrider mount point", path.display())))
+}
+
+/// Makes all changes of a mount durable, by an fsync of its mount point.
+fn sync(at: &Path) -> io::Result<()> {
+    // Opening a device node or a FIFO that is bind-mounted there would not reach the daemon.
+    let opens = fs::metadata(at).map(|found| found.is_dir() || found.is_file());
+    if opens? { File::open(at)?.sync_all() } else { Ok(()) }
+}
+
+/// The daemon exited without a report.
+fn lost(dir: &Path) -> Failure {
+    Failure::new(format!(
+        "{} is unmounted, but its process died before it left the volume: unsynced changes are \
+         lost",
+        dir.display()
+    ))
+}
+
+/// The mount is gone here, but the kernel still has references to it.
+fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
+    let dir = dir.display();
+    if strangers.is_empty() {
+        return Failure::new(format!(
+            "{dir} is unmounted here, but still in use through a lazily unmounted or hidden mount; \
+             the client leaves the volume when that use ends"
+        ));
+    }
+    let named =
+        strangers.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
+    let mut named = named.collect::<Vec<_>>().join(", ");
+    if let Some(more) = strangers.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
+        named.push_str(&format!(" and {more} more"));
+    }
+    Failure::new(format!(
+        "{dir} is unmounted here, but still mounted in the mount namespaces of other processes: \
+         {named}; the client leaves the volume when they exit or unmount it"
+    ))
+}
+
+fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
+    let dir = &mount.path;
+    let mut flags = UnmountFlags::NOFOLLOW;
+    if options.lazy {
+        flags |= UnmountFlags::DETACH;
+    }
+    if options.force {
+        flags |= UnmountFlags::FORCE;
+    }
+    match unmount(dir, flags) {
+        Err(Errno::PERM) => unmount_by_helper(dir, options.lazy),
+        // MNT_FORCE first aborts the connection. The daemon then detaches the mount itself, and
+        // can finish before this call does.
+        Err(Errno::INVAL) if options.force && mounts().is_ok_and(|now| !now.contains(mount)) => {
+            Ok(())
+        }
+        // The connection is aborted, so its users only get errors by now.
+        Err(Errno::BUSY) if options.force => {
+            match unmount(dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH) {
+                // The daemon detached it first.
+                Err(Errno::INVAL) => Ok(()),
+                result => result.map_err(|error| system(dir, "unmount", &error.into())),
+            }
+        }
+        Err(Errno::BUSY) => Err(in_use(dir)),
+        result => result.map_err(|error| system(dir, "unmount", &error.into())),
+    }
+}
+
+fn in_use(dir: &Path) -> Failure {
+    let name = dir.display();
+    Failure::new(format!(
+        "{name} is in use; stop the processes that use it (fuser -m {name} lists them)"
+    ))
+}
+
+/// The daemon of a mount, as this process sees it.
+enum Daemon {
+    Running(Process),
+    /// It is outside this pid namespace, or this user may not inspect it.
+    Hidden,
+    Dead,
+}
+
+impl Daemon {
+    fn find(mount: &Mounted) -> Result<Daemon, Failure> {
+        let marker = FoundMarker::find(mount);
+        let pid = match marker.as_ref().map_or_else(|| ask_pid(&mount.path), |it| Ok(it.pid)) {
+            Ok(pid) => pid,
+            Err(Errno::NOTCONN | Errno::CONNABORTED) => return Ok(Daemon::Dead),
+            Err(_) => return Ok(Daemon::Hidden),
+        };
+        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(pidfd) => Some(pidfd),
+            Err(Errno::SRCH) => None,
+            Err(error) => return Err(system(&mount.path, "wait for the mount of", &error.into())),
+        };
+        Ok(match pidfd.zip(LastWord::of(pid)) {
+            Some((pidfd, word)) => Daemon::Running(Process { pid, pidfd, word, marker }),
+            None if marker.is_some() => Daemon::Dead,
+            None => Daemon::Hidden,
+        })
+    }
+}
+
+/// Asks a daemon whose marker was not found for its pid: earlier versions have no marker. The
+/// answer counts in the daemon's pid namespace, so it may name another process here.
+fn ask_pid(at: &Path) -> Result<Pid, Errno> {
+    let mut text = [0; 16];
+    let len = rustix::fs::getxattr(at, telling_xattr(at, PID_XATTR), &mut text)?;
+    let pid = std::str::from_utf8(&text[..len]).ok().and_then(|text| text.parse().ok());
+    let pid = pid.and_then(Pid::from_raw).filter(|pid| is_own_namespace() && !has_marker(*pid));
+    pid.ok_or(Errno::SRCH)
+}
+
+/// A running daemon. It is opened before the unmount, after which its pid may be reused.
+struct Process {
+    pid: Pid,
+    pidfd: OwnedFd,
+    word: LastWord,
+    marker: Option<FoundMarker>,
+}
+
+impl Process {
+    /// Waits for the daemon's exit. Fails if other references keep the file system mounted.
+    fn await_exit(&self, mount: &Mounted, is_aborted: bool) -> Result<(), Failure> {
+        let mut polls = 0;
+        loop {
+            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL)) {
+                Ok(0) if is_aborted => {}
+                Ok(0) => {
+                    let is_mounted = match &self.marker {
+                        Some(marker) => marker.is_present(),
+                        None => !strangers(&mount.device).is_empty(),
+                    };
+                    polls = if is_mounted { polls + 1 } else { 0 };
+                    if polls == POLLS {
+                        return Err(still_mounted(&mount.path, &strangers(&mount.device)));
+                    }
+                }
+                Ok(_) => return Ok(()),
+                Err(Errno::INTR) => {}
+                Err(error) => {
+                    return Err(system(&mount.path, "wait for the mount of", &error.into()));
+                }
+            }
+        }
+    }
+
+    /// Waits for the daemon's exit, unless the unmount was lazy, and reports any loss.
+    fn await_report(self, mount: &Mounted, options: &Options) -> Result<(), Failure> {
+        if !options.lazy {
+            self.await_exit(mount, options.force)?;
+        }
+        let report = self.word.hear();
+        match report.map_err(|error| system(&mount.path, "wait for the mount of", &error))? {
+            Some(word) if word == LEFT => Ok(()),
+            Some(loss) => Err(Failure::new(loss)),
+            None if options.lazy => Ok(()),
+            None => Err(lost(&mount.path)),
+        }
+    }
+}
+
+fn unmount_by_helper(dir: &Path, lazy: bool) -> Result<(), Failure> {
+    let mut command = Command::new("fusermount3");
+    command.args(if lazy { &["-u", "-z", "--"][..] } else { &["-u", "--"] }).arg(dir);
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.map_err(|error: io::Error| {
+        Failure::new(format!("unmounting as a user needs fusermount3: {error}"))
+    })?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().trim_start_matches("fusermount3: ");
+    if stderr.ends_with("busy") {
+        return Err(in_use(dir));
+    }
+    let dir = dir.display();
+    Err(Failure::new(format!(
+        "{dir} can be unmounted only by root or by the user that mounted it: {stderr}"
+    )))
+}

@@ -1,0 +1,69 @@
+//! A node's version and supported volume features, as far as `status` can know them.
+
+use crate::volume::features;
+use outrider_core::format::wire::message::{Card, Program};
+
+/// What is known of a node's program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    /// The node has reported its program.
+    Reported(Program),
+    /// The node has responded without a version, so it runs version 0.1.
+    Unreported,
+    /// No information about the node is available.
+    Unknown,
+}
+
+impl Version {
+    /// The version of the node that sent this information.
+    pub(super) fn of(info: &Card) -> Version {
+        info.program().map_or(Version::Unreported, Version::Reported)
+    }
+
+    /// The version number, if it is known.
+    pub(super) fn number(self) -> Option<String> {
+        match self {
+            Version::Reported(Program { version: [major, minor, patch], .. }) => {
+                Some(format!("{major}.{minor}.{patch}"))
+            }
+            Version::Unreported => Some("0.1".to_owned()),
+            Version::Unknown => None,
+        }
+    }
+
+    /// The names of the supported features, if known. They vary between builds of version 0.1.
+    pub(super) fn features(self) -> Option<Vec<String>> {
+        match self {
+            Version::Reported(program) => Some(features::names(program.incompat)),
+            Version::Unreported | Version::Unknown => None,
+        }
+    }
+
+    /// The VERSION and FEATURES cells of a table row.
+    pub(super) fn cells(self) -> [String; 2] {
+        let features = self.features().map(|names| names.join(","));
+        [self.number(), features].map(|cell| cell.unwrap_or_else(|| "unknown".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::names::Names;
+    use outrider_core::format::wire::message::{Card, ClientStatusRecord};
+    use zerocopy::FromZeros;
+
+    #[test]
+    fn versions_of_mixed_cluster_are_shown() {
+        let current = [env!("CARGO_PKG_VERSION"), "acls,journals"];
+        let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
+        let new = Card { client: 1.into(), ..Card::new(b"web1", b"/data", 1) };
+        let old = Card { client: 2.into(), ..Card::new_zeroed() };
+        let mut names = Names { here: Vec::new(), cards: vec![new, old] };
+        assert_eq!(names.client_version(&client(1)).cells(), current);
+        assert_eq!(names.client_version(&client(2)).cells(), ["0.1", "unknown"]);
+        assert_eq!(names.client_version(&client(3)).cells(), ["unknown", "unknown"]);
+        assert_eq!(names.leader_version().cells(), ["0.1", "unknown"]);
+        names.cards.insert(0, Card::new(b"", b"", 0));
+        assert_eq!(names.leader_version().cells(), current);
+    }
+}

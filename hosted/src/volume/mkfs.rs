@@ -1,0 +1,172 @@
+//! Creating a volume on a device or in a file.
+//!
+//! # Invariants
+//!
+//! * Nothing is written, and no file is created, until every precondition has been checked.
+//! * A device that holds data needs [`Config::force`] 1; a volume with a running server needs 2.
+
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::device::{Image, carved, corruption, drive, system};
+use crate::volume::exclusive::acquire::open_alone;
+use crate::volume::exclusive::in_use;
+use crate::volume::signature;
+use outrider_core::error::Error;
+use outrider_core::format::item::Time;
+use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
+use outrider_core::format::super_block::{ClusterLimits, Identity};
+use outrider_core::mkfs::{Mkfs, Recipe};
+use outrider_hal::{BLOCK_BYTES, Endpoint, Entropy};
+use outrider_hosted::platform::clock::SystemEntropy;
+use outrider_hosted::platform::disk::Access;
+use outrider_hosted::sys::escape::plain;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+use uuid::{Builder, Uuid};
+
+/// The parameters of a new volume.
+pub(crate) struct Config {
+    /// The servers' endpoints by slot.
+    pub(crate) voters: [Option<Endpoint>; SLOTS],
+    pub(crate) limits: ClusterLimits,
+    pub(crate) label: [u8; 64],
+    /// `None` selects a random UUID.
+    pub(crate) uuid: Option<Uuid>,
+    /// The size in bytes to which a file is set; `None` keeps the current size.
+    pub(crate) size: Option<u64>,
+    /// How many times `-f` was given.
+    pub(crate) force: u8,
+}
+
+/// Creates a volume at `path`, and returns its UUID and its size in blocks.
+pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failure> {
+    let name = path.display();
+    let found = path.metadata();
+    let exists = found.is_ok();
+    match (&found, config.size) {
+        (Err(error), _) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(system(path, "access", error));
+        }
+        (Err(_), None) => {
+            let instead = match path.parent() == Some(Path::new("/dev")) {
+                true => "lsblk lists the block devices",
+                false => "-s SIZE creates a file of that size",
+            };
+            return Err(Failure::new(format!("{name} does not exist; {instead}")));
+        }
+        (Ok(found), Some(_)) if !found.is_file() => {
+            let what = format!("{name} is not a regular file and cannot be resized; omit -s");
+            return Err(Failure::new(what));
+        }
+        (Err(_) | Ok(_), Some(bytes)) => check_size(bytes, "SIZE")?,
+        (Ok(_), None) => {}
+    }
+    let file = open_alone(path, !exists)?;
+    let image = Image::of(file.try_clone().map_err(|error| system(path, "use", &error))?, path)?;
+    let present = image.blocks() * BLOCK_BYTES as u64;
+    let bytes = config.size.unwrap_or(present);
+    check_size(bytes, &name.to_string())?;
+    let held = signature::find(&file, present).map_err(|error| system(path, "read", &error))?;
+    if let Some(what) = held.filter(|_| config.force == 0) {
+        return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
+    }
+    if config.force < 2 {
+        refuse_if_in_use(path)?;
+    }
+    if config.size.is_some()
+        && let Err(error) = file.set_len(bytes)
+    {
+        if !exists {
+            // Remove the file that this command just created.
+            let _ = std::fs::remove_file(path);
+        }
+        return Err(system(path, "resize", &error));
+    }
+    let blocks = (bytes / BLOCK_BYTES as u64).min(BLOCKS_MAX);
+    let identity = identity(config, blocks)?;
+    let uuid = Uuid::from_bytes(identity.uuid);
+    format(path, identity).map(|()| (uuid, blocks))
+}
+
+/// Refuses to overwrite a volume whose server is running on any host.
+fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
+    // Reopen for direct I/O: the page cache may be stale.
+    let image = Image::open(path)?;
+    let Ok(volume) = image.volume_or_spare() else { return Ok(()) };
+    match in_use::running_server(&image, &volume)? {
+        None => Ok(()),
+        Some(slot) => Err(Failure::new(format!(
+            "{} holds a volume in use: the server of slot {slot} is running, on this or another \
+             host; stop it first (-ff overwrites the volume anyway)",
+            path.display()
+        ))),
+    }
+}
+
+fn check_size(bytes: u64, what: &str) -> Result<(), Failure> {
+    let bytes_min = BLOCKS_MIN * BLOCK_BYTES as u64;
+    if bytes >= bytes_min {
+        return Ok(());
+    }
+    let (has, least) = (size::show(bytes), size::show(bytes_min));
+    Err(Failure::new(format!(
+        "{what} is {has}, too small for a volume; at least {least} are needed"
+    )))
+}
+
+fn identity(config: &Config, blocks: u64) -> Result<Identity, Failure> {
+    let mut entropy = SystemEntropy::open()
+        .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
+    let mut identity = Identity {
+        fsid: 0,
+        uuid: [0; 16],
+        label: config.label,
+        blocks,
+        crc_seed: 0,
+        name_key: [0; 16],
+        cluster_key: [0; 32],
+        voters: config.voters,
+        limits: config.limits,
+    };
+    // Neither may be 0.
+    while identity.fsid == 0 || identity.crc_seed == 0 {
+        let (mut fsid, mut seed) = ([0; 8], [0; 4]);
+        entropy.fill(&mut fsid);
+        entropy.fill(&mut seed);
+        identity.fsid = u64::from_le_bytes(fsid);
+        identity.crc_seed = u32::from_le_bytes(seed);
+    }
+    entropy.fill(&mut identity.name_key);
+    entropy.fill(&mut identity.cluster_key);
+    match config.uuid {
+        Some(uuid) => identity.uuid = uuid.into_bytes(),
+        None => {
+            entropy.fill(&mut identity.uuid);
+            identity.uuid = Builder::from_random_bytes(identity.uuid).into_uuid().into_bytes();
+        }
+    }
+    Ok(identity)
+}
+
+fn format(path: &Path, identity: Identity) -> Result<(), Failure> {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
+    let now = Time { sec, nsec: since.subsec_nanos() };
+    let recipe = Recipe { identity, now };
+    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
+        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
+    })?;
+    let mut outcome = None;
+    drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
+        outcome = mkfs.poll_outcome().or(outcome);
+    })?;
+    let name = plain(path.display());
+    match outcome {
+        Some(Ok(())) => Ok(()),
+        Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
+            "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
+             then run mkfs again"
+        ))),
+        Some(Err(_)) | None => Err(Failure::new(format!("cannot create a volume on {name}"))),
+    }
+}
