@@ -6,7 +6,6 @@ pub mod host;
 pub mod log;
 pub mod mountinfo;
 pub mod procfs;
-pub mod report;
 pub mod sd_notify;
 pub mod signals;
 pub mod unix_diag;
