@@ -287,7 +287,7 @@ impl Disk {
         match result {
             Ok(()) => event!(Disk, Trace, "virtio-blk: used: tag={=u64} head={=u16}", tag.0, head),
             Err(_) => {
-                event!(Disk, Debug, "virtio-blk: error: tag={=u64} status={=u8}", tag.0, status)
+                event!(Disk, Debug, "virtio-blk: error: tag={=u64} status={=u8}", tag.0, status);
             }
         }
         self.flights[usize::from(flight)] = None;
